@@ -46,7 +46,10 @@ HASH_SEED = "PYTHONHASHSEED"
 
 
 def start() -> None:
-    """Die with the parent; call this in the main thread before importing torch. A supervisor never returns."""
+    """Make this process die with its parent, and turn it into a supervisor if the agent has asked for one.
+
+    Call this in the main thread before importing torch. A supervisor never returns.
+    """
     die_with_parent()
     if os.environ.get(SUPERVISE) == "1" and os.environ.get(SUPERVISED) != "1":
         from elaswave.launch import supervise
@@ -69,7 +72,7 @@ def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> Non
 
 
 def is_worker_itself() -> bool:
-    """Whether this process is the worker itself, and not a child process of it."""
+    """Return whether this process is the worker itself, and not a child process of it."""
     worker_pid = os.environ.get(WORKER_PID)
     parent = os.environ.get(PARENT_PID, "")
     if worker_pid is None and parent.isdigit() and _descends_from(int(parent)):
@@ -89,7 +92,10 @@ def _descends_from(ancestor: int) -> bool:
 
 @contextlib.contextmanager
 def without_garbage_collection() -> Iterator[None]:
-    """For imports: what they make is no garbage, and to look for some would take a sixth of their time."""
+    """Turn garbage collection off in this context.
+
+    This is for imports: what they make is no garbage, and to look for some would take a sixth of their time.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -112,7 +118,7 @@ def main() -> None:
 
 
 def worker_variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Variables to add to the environment that a worker inherits; what the user has set stays."""
+    """Return the variables to add to the environment that a worker inherits; what the user has set stays."""
     added = {} if environment.get(HASH_SEED) else {HASH_SEED: "0"}
     tunables = environment.get(TUNABLES, "")
     if _THREAD_CACHE not in tunables:
@@ -121,7 +127,7 @@ def worker_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def without_tunable(environment: Mapping[str, str]) -> dict[str, str]:
-    """Without the one that `worker_variables` adds."""
+    """Return an environment without the glibc tunable that `worker_variables` adds."""
     plain = dict(environment)
     if others := plain.pop(TUNABLES, "").removesuffix(f"{_THREAD_CACHE}=0").rstrip(":"):
         plain[TUNABLES] = others

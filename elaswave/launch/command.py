@@ -37,7 +37,7 @@ class Command:
 
     @classmethod
     def of_this_job(cls) -> Self:
-        """That of its launcher; without one, that of this process."""
+        """Return the command of this job's launcher; without a launcher, that of this process."""
         if text := os.environ.get(COMMAND_VARIABLE):
             return cls(**json.loads(text))
         return cls.of(sys.orig_argv[:1], sys.orig_argv[1:], os.environ)
@@ -57,14 +57,20 @@ class Command:
         return " ".join([*assignments, shlex.join([*self.program, *options, *self.rest])])
 
     def with_settings(self, settings: Mapping[str, str], *, in_place_of: Collection[tuple[str, str]] = ()) -> Self:
-        """With more settings for the launcher, and without some of the script's arguments, given by key and value."""
+        """Return this command with more settings for the launcher.
+
+        The script's arguments that `in_place_of` names by key and value are left out.
+        """
         replaced = [setting for setting in settings_among(self.rest) if (setting.key, setting.value) in in_place_of]
         dropped = {position for setting in replaced for position in setting.positions}
         rest = [word for position, word in enumerate(self.rest) if position not in dropped]
         return replace(self, rest=rest, settings={**self.settings, **settings})
 
     def resuming(self, checkpoint: str, present_value: str = "") -> Self:
-        """The command that resumes from a checkpoint; without faults, as these were for the steps that are done."""
+        """Return the command that resumes from a checkpoint.
+
+        It injects no faults, as these were for the steps that are done.
+        """
         if checkpoint == present_value:  # as with `auto`
             return replace(self, faults="")
         resuming = self.with_settings({RESUME: checkpoint}, in_place_of=[(RESUME, present_value)])
@@ -72,7 +78,7 @@ class Command:
 
 
 def program_words(name: str, module: str) -> list[str]:
-    """How a shell with this PATH starts a program of this environment."""
+    """Return the words by which a shell with this PATH starts a program of this Python environment."""
     installed = Path(sys.executable).with_name(name)
     on_path = shutil.which(name)
     if not installed.exists():
@@ -85,7 +91,7 @@ def elaswave_command(*words: str) -> str:
 
 
 def short_path(path: Path | str) -> str:
-    """Relative if it lies below the working directory; a URL stays as it is."""
+    """Return a path relative to the working directory if it lies below that; other paths and URLs stay as they are."""
     text = str(path)
     return text.removeprefix(os.path.join(os.getcwd(), ""))
 

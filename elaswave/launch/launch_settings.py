@@ -65,7 +65,7 @@ TORCH_CONF_KEYS = frozenset(
 
 
 def is_switched_on(variable: str, environ: Mapping[str, str]) -> bool:
-    """For a switch that is on by default."""
+    """Return whether a variable that is on by default is on; raise ConfigError for a value other than 0 or 1."""
     value = environ.get(variable) or "1"
     if value not in ("0", "1"):
         raise ConfigError(variable, value, "use 0 to turn it off, or 1")
@@ -97,12 +97,12 @@ def _seed_of(word: str) -> tuple[str, int]:
 
 
 def are_loopback(seeds: Sequence[tuple[str, int]]) -> bool:
-    """Whether only nodes of this machine can reach a job at these seeds."""
+    """Return whether only nodes of this machine can reach a job at these seeds."""
     return all(is_loopback(host) for host, _ in seeds)
 
 
 def free_port() -> int:
-    """A free loopback port below the ephemeral range, so that the kernel won't assign it to another process."""
+    """Return a free loopback port, if possible below the ephemeral range, from which the kernel assigns ports."""
     for _ in range(PORT_TRIES):
         port = _first_ephemeral() - 1 - secrets.randbelow(PORT_CANDIDATES)
         with socket.socket() as probe, contextlib.suppress(OSError):
@@ -122,7 +122,7 @@ def _first_ephemeral() -> int:
 
 
 def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
-    """An agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
+    """Return an agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
     values: dict[str, Any] = {}
     if command and command[0] == TRAINER_MODULE:
         values.update(load_command(command[1:], TRAINER_MODULE).elasticity.model_dump(exclude_unset=True))
@@ -139,13 +139,18 @@ def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: 
 
 
 def variables_for_workers(settings: Elasticity) -> dict[str, str]:
-    """Environment variables that pass an agent's settings on to its workers; see `with_launcher_settings`."""
+    """Return the environment variables that pass an agent's settings on to its workers.
+
+    See `with_launcher_settings`.
+    """
     values = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
     return {ELASTICITY_VARIABLE: json.dumps(values)} if values else {}
 
 
 def with_launcher_settings(config: Config, environ: Mapping[str, str], training: int = 0) -> Config:
-    """A worker's config with the settings that its launcher was given; `training`: how many the script has done before.
+    """Return a worker's config with the settings that its launcher was given.
+
+    `training` is the number of trainings that the script has done before.
 
     They win over the script's. But the variables for `[checkpoint]` hold only where the script leaves the default, so
     that one recipe serves scripts that have chosen and scripts that have not.
@@ -169,7 +174,10 @@ def with_launcher_settings(config: Config, environ: Mapping[str, str], training:
 
 
 def checkpoint_folder_without_launcher(config: Config, environ: Mapping[str, str], script: str) -> Config:
-    """Variables may turn checkpoints on for `python SCRIPT`, which has no run folder to put them in."""
+    """Return the config with a default checkpoint folder, if variables set checkpoints and no folder is known.
+
+    Variables may turn checkpoints on for `python SCRIPT`, which has no run folder to put them in.
+    """
     checkpoint = config.checkpoint
     is_by_variables = _checkpoint_in(environ) or any(
         given.section == "checkpoint" for given in given_to_launcher(environ)

@@ -27,7 +27,7 @@ class Topic(StrEnum):
 
 
 def post(topic: Topic, fact: object) -> bool:
-    """False if no launcher has given this process a mailbox, or it is closed."""
+    """Append a fact to this process's mailbox; return False if no launcher has given it one, or that is closed."""
     path, _, name = os.environ.get(VARIABLE, "").partition(" ")
     line = f"\n{json.dumps([topic, fact])}\n".encode()  # a writer before may have been killed within its line
     try:
@@ -43,7 +43,7 @@ def post(topic: Topic, fact: object) -> bool:
 
 
 class Mailbox:
-    """A launcher's side. What was posted before `close` can still be read after it.
+    """The launcher's side of one process's mailbox. What was posted before `close` can still be read after it.
 
     Attributes:
         variables: for the environment of the process that posts.
@@ -57,12 +57,12 @@ class Mailbox:
         self._offset = 0
 
     def facts(self, topic: Topic) -> list[Any]:
-        """In the order in which they were posted."""
+        """Return all facts about a topic, in the order in which they were posted."""
         self._collect()
         return self._facts.get(topic, [])
 
     def newest(self, topic: Topic) -> Any:
-        """None if there is none."""
+        """Return the last fact that was posted about a topic; None if there is none."""
         facts = self.facts(topic)
         return facts[-1] if facts else None
 

@@ -59,7 +59,7 @@ class Outcome(Enum):
 
 
 def outcome_of(statuses: Collection[int | None], *, has_other_allocations: bool) -> Outcome:
-    """How an allocation has ended, from the exit status of each agent; None for a node that has failed."""
+    """Return how an allocation has ended, from the exit status of each agent, which is None for a failed node."""
     if 0 in statuses:
         return Outcome.FINISHED
     if RESUMABLE.intersection(statuses):  # a node that gets the notice a step before the others ends with `EXIT_LEFT`
@@ -95,7 +95,7 @@ class Records:
             self._read(name)
 
     def _read(self, name: str) -> bool:
-        """Whether that participant is alive."""
+        """Read the record of a participant, and return whether that participant is alive."""
         text = self._texts.get(name, "")
         with contextlib.suppress(OSError):
             text = (self._folder / name).read_text()
@@ -123,7 +123,10 @@ class Records:
 
 
 class Allocation:
-    """This Slurm job. `state`: the folder with the secret and the seeds of the training, which it may have joined."""
+    """The Slurm job that this process runs in.
+
+    `state` is the folder with the secret and the seeds of the training, which this job may have joined.
+    """
 
     def __init__(self, state: Path, name: str) -> None:
         self._id = os.environ["SLURM_JOB_ID"]
@@ -133,13 +136,16 @@ class Allocation:
         self.records = Records(self._folder, name, int(os.environ["SLURM_JOB_NUM_NODES"]))
 
     def end(self) -> int:
-        """For the batch script: returns its exit status."""
+        """End the allocation from the batch script, requeueing the job if it can resume; return the exit status."""
         status = self._conclude()
         _remove(self._folder)
         return status
 
     def end_without_batch_script(self) -> None:
-        """Only a batch script can give a job its exit status: let Slurm run it once more, briefly and on one node."""
+        """End the allocation from a node, as the node of the batch script has failed.
+
+        Only a batch script can give a job its exit status, so Slurm runs it once more, briefly and on one node.
+        """
         status = self._conclude()
         if not (self._is_running() and self._requeue_to_exit(status)):
             _remove(self._folder)
@@ -167,7 +173,7 @@ class Allocation:
         return EXIT_STOPPED
 
     def _requeue_to_exit(self, status: int) -> bool:
-        """False if the job had to be cancelled instead."""
+        """Requeue the job only to exit with `status`; return False if it had to be cancelled instead."""
         log.warning(
             f"job {self._id} releases its nodes; as its first one has failed, it is requeued to exit with {status}"
         )
@@ -181,11 +187,14 @@ class Allocation:
         return False
 
     def _is_running(self) -> bool:
-        """False once Slurm ends the job itself; `scontrol requeue` would revive a cancelled one."""
+        """Return whether the job still runs, which it doesn't once Slurm ends it.
+
+        `scontrol requeue` would revive a cancelled job.
+        """
         return self._squeue("%T") in RUNNING_STATES
 
     def time_limit(self) -> Deadline | None:
-        """None if there is none, or if Slurm ends the job already."""
+        """Return the deadline of the job's time limit; None if there is none, or if Slurm ends the job already."""
         state, _, time_left = self._squeue("%T %L").partition(" ")
         fields = time_left.replace("-", ":").split(":")
         if state not in RUNNING_STATES or not all(field.isdigit() for field in fields):
@@ -197,7 +206,10 @@ class Allocation:
         return _ask_slurm("squeue", "--noheader", "--states=all", f"--jobs={self._id}", f"--format={columns}") or ""
 
     def _can_resume(self) -> bool:
-        """A job that has saved nothing would only start over, again and again."""
+        """Return whether the job is worth requeueing: one that has saved nothing would start over, again and again.
+
+        It is if it has a checkpoint, or if its script has a process group of its own and requeues are left.
+        """
         runs = list(parent_of_runs(os.environ).glob(f"*-slurm-{self._training_id}"))
         event_files = (file for run in runs for file in run.glob(f"{EVENTS_FOLDER}/*.jsonl"))
         if any(_contains(file, '"kind":"checkpoint"') for file in event_files):
@@ -207,7 +219,7 @@ class Allocation:
 
 
 def _remove(folder: Path) -> None:
-    """Under another name, as other nodes may still write to it."""
+    """Remove a folder, after renaming it, as other nodes may still write to it."""
     with contextlib.suppress(OSError):
         shutil.rmtree(folder.rename(folder.with_name(f".gone{folder.name}")), ignore_errors=True)
 
@@ -219,7 +231,10 @@ def _contains(path: Path, text: str) -> bool:
 
 
 def _ask_slurm(*command: str) -> str | None:
-    """The output of a command; None if it has failed. Slurm's SIGTERM to the whole job doesn't interrupt it."""
+    """Run a command of Slurm, and return its output, or None if it has failed.
+
+    Slurm's SIGTERM to the whole job doesn't interrupt it.
+    """
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         return subprocess.run(
@@ -243,7 +258,10 @@ def _write_to_log_directly() -> None:
 
 
 def _copy_lines(pipe: IO[bytes], descriptor: int) -> None:
-    """Whole lines, so that those of several nodes don't mix; a progress bar ends its lines with a carriage return."""
+    """Copy a pipe to a log in whole lines, so that those of several nodes don't mix.
+
+    A carriage return ends a line, too, as in a progress bar.
+    """
     pending = b""
     while chunk := os.read(pipe.fileno(), LINE_BYTES_MAX):
         pending += chunk
@@ -256,7 +274,10 @@ def _copy_lines(pipe: IO[bytes], descriptor: int) -> None:
 
 
 def _append(descriptor: int, lines: bytes) -> None:
-    """On NFS, only a lock keeps hosts from overwriting each other. A failed node may still hold it: don't insist."""
+    """Append lines to a log under a lock, which alone keeps hosts on NFS from overwriting each other.
+
+    A failed node may still hold the lock, so the lines are written without it after `LOCK_S`.
+    """
     deadline = Deadline(LOCK_S)
     with contextlib.suppress(OSError):  # this file system has no locks
         while lines and not deadline.passed():
@@ -276,7 +297,10 @@ def _append(descriptor: int, lines: bytes) -> None:
 
 
 def run_batch(allocation: Allocation, srun_command: Sequence[str]) -> int:
-    """Doesn't wait for srun, which waits for a failed node until Slurm gives that up: by default for five minutes."""
+    """Run srun for the batch script until the allocation must end, and return the script's exit status.
+
+    This doesn't wait for srun, which waits for a failed node until Slurm gives that up: by default for five minutes.
+    """
     logs = {variable: os.readlink(f"/proc/self/fd/{fd}") for fd, variable in enumerate(LOG_VARIABLES, start=1)}
     srun = subprocess.Popen(srun_command, env=os.environ | logs)
     while True:
@@ -290,6 +314,7 @@ def run_batch(allocation: Allocation, srun_command: Sequence[str]) -> int:
 
 
 def run_node(allocation: Allocation, agent_command: Sequence[str], notice: threading.Event) -> int:
+    """Run this node's agent, then publish its exit status until the allocation has ended, or end it from here."""
     _write_to_log_directly()
     status = EXIT_STOPPED if notice.is_set() else _run_agent(allocation, agent_command, notice)
     records = allocation.records
@@ -303,6 +328,10 @@ def run_node(allocation: Allocation, agent_command: Sequence[str], notice: threa
 
 
 def _run_agent(allocation: Allocation, command: Sequence[str], notice: threading.Event) -> int:
+    """Run the agent with a heartbeat, copy its output to the log, and return its exit status.
+
+    After a notice, the agent is killed shortly before the job's time limit.
+    """
     try:
         agent = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     except OSError as error:
@@ -329,7 +358,7 @@ def _run_agent(allocation: Allocation, command: Sequence[str], notice: threading
 
 
 def _wait(process: "subprocess.Popen[bytes]", timeout_s: float) -> bool:
-    """Whether the process has exited."""
+    """Wait for a process for at most `timeout_s`, and return whether it has exited."""
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(timeout_s)
     return process.returncode is not None

@@ -21,7 +21,9 @@ FAILURES_UNTIL_WARNING = 5  # the user is told after this many failures in a row
 def _request(
     url: str, method: str, path: str, headers: Mapping[str, str], *, may_be_missing: bool = False, wait_s: float = 0.0
 ) -> str:
-    """The body of the answer; empty for a 404 if `may_be_missing`. Uses no proxy: the service is link-local.
+    """Send a request to the metadata service, and return the body of its answer; empty for a 404 if `may_be_missing`.
+
+    No proxy is used: the service is link-local.
 
     `wait_s`: the timeout for an answer that may be slow, once the service has accepted the connection.
     """
@@ -54,7 +56,10 @@ def _has_gcp_notice(url: str, _is_first: bool) -> bool:
 
 
 def _has_azure_notice(url: str, is_first: bool) -> bool:
-    """Azure's events are also about other machines of the same group, so look for this machine's name."""
+    """Return whether Azure has scheduled the preemption of this machine.
+
+    Its events are also about other machines of the same group, so this machine's name must be in one.
+    """
     headers = {"Metadata": "true"}
     events_path = "/metadata/scheduledevents?api-version=2020-07-01"
     events = json.loads(_request(url, "GET", events_path, headers, wait_s=is_first * AZURE_FIRST_ANSWER_S))["Events"]
@@ -72,7 +77,7 @@ HAS_NOTICE: Mapping[str, Callable[[str, bool], bool]] = {
 
 
 def watch(cloud: str, url: str) -> threading.Event:
-    """Ask in a thread until the cloud gives notice; returns what is set then."""
+    """Poll the cloud's metadata service in a thread; return an event that is set when the cloud gives notice."""
     notice = threading.Event()
     threading.Thread(target=_poll_until_notice, args=(cloud, url, notice), name="elaswave-spot", daemon=True).start()
     return notice

@@ -28,12 +28,15 @@ STEPS_COMPARED = 3  # the shortest of so many counts: one long step may have com
 
 
 def notice_s(settings: Elasticity) -> float:
-    """The time between the scheduler's signal and its kill; 0 if that isn't known."""
+    """Return the seconds between the scheduler's signal and its kill; 0 if that isn't known."""
     return settings.notice_s or spot.NOTICE_S.get(settings.spot_cloud, 0.0)
 
 
 def stop_timeout_s(settings: Elasticity, run_folder: Path | None, mailboxes: Iterable[Mailbox] = ()) -> float:
-    """`mailboxes`: of the caller's processes."""
+    """Return the seconds that a stop may take: the most that settings, notice or workers' requests allow.
+
+    `mailboxes` are those of the caller's processes.
+    """
     requests_s = [seconds for child_mailbox in mailboxes for seconds in child_mailbox.facts(Topic.STOP_TIMEOUT)]
     if run_folder is not None:
         with contextlib.suppress(ValueError):
@@ -69,7 +72,7 @@ class StopDeadline(Deadline):
 
 
 class StopEstimate:
-    """What a stop needs, by one worker's last steps and checkpoint."""
+    """Estimates how long a stop takes, by one worker's last steps and checkpoint, and asks the launchers for that."""
 
     def __init__(self, settings: Elasticity, run_folder: Path | None) -> None:
         self._settings = settings
@@ -88,7 +91,7 @@ class StopEstimate:
         self._request(RESERVE * (min(self._steps_s) + self._checkpoint_s))
 
     def note_checkpoint(self, seconds: float) -> None:
-        """This worker has completed a checkpoint; warns once if the scheduler would not wait for another."""
+        """Note how long this worker's checkpoint took; warn once if the scheduler would not wait for another."""
         self._checkpoint_s = seconds
         step_s = min(self._steps_s)
         self._request(RESERVE * (step_s + seconds))
@@ -102,10 +105,14 @@ class StopEstimate:
             )
 
     def begin_saving(self) -> None:
-        """The save of a stop may take as long as that at the end of a training, also if none was timed before."""
+        """Ask for enough time for the save of a stop, also if no checkpoint was timed before.
+
+        That save may take as long as the one at the end of a training.
+        """
         self._request(self._settings.leave_timeout_s + self._settings.collective_timeout_s / 2)
 
     def _request(self, seconds: float) -> None:
+        """Ask the launchers for a longer stop timeout, if `seconds` is more than they have granted."""
         if seconds <= self._granted_s or self._run_folder is None:
             return
         self._granted_s = self.timeout_s

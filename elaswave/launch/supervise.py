@@ -60,6 +60,7 @@ class Supervisor:
                 return shell_status(exit_code)
 
     def _run_once(self, restarts: int, worker_mailbox: Mailbox) -> tuple[int, float]:
+        """Run one worker to its end, and return its exit code and the seconds that it has lived."""
         started_s = SYSTEM.monotonic()
         if (file := os.environ.get(exit_report.ERROR_FILE)) and os.path.exists(file):
             with suppress(OSError):

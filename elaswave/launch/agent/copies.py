@@ -42,7 +42,7 @@ class CopyListener:
                 connection.close()
 
     def pending(self, spare_pids: Collection[int]) -> list[socket.socket]:
-        """Connections of the understudies that are no spares any more, and whose copies are not adopted yet."""
+        """Return the connections of understudies that are no longer spares, and whose copies aren't adopted yet."""
         self._accept()
         for pid, connection in [*self._connections.items()]:
             if _is_readable(connection) and not _has_message(connection):  # no copy will come
@@ -50,7 +50,10 @@ class CopyListener:
         return [connection for pid, connection in self._connections.items() if pid not in spare_pids]
 
     def take_ready(self, spare_pids: Collection[int]) -> socket.socket | None:
-        """The connection of a copy that waits to be adopted; it ends if that is closed."""
+        """Remove and return the connection of a copy that waits to be adopted, if any.
+
+        The copy ends if that connection is closed.
+        """
         ready = next(filter(_is_readable, self.pending(spare_pids)), None)
         self._connections = {
             pid: connection for pid, connection in self._connections.items() if connection is not ready
@@ -58,7 +61,7 @@ class CopyListener:
         return ready
 
     def drop_all(self) -> None:
-        """Adopt none of the copies that were announced."""
+        """Close the connections of all announced copies, so that none of them is adopted."""
         while self._connections:
             self._connections.popitem()[1].close()
 

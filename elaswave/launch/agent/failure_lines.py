@@ -35,13 +35,18 @@ class _Failure:
 
 
 class FailureLines:
+    """Makes the lines that tell of a failure on another node, and of how long a recovery took."""
+
     def __init__(self) -> None:
         self._view: View | None = None
         self._failures: list[_Failure] = []
         self._told_epoch = 0  # of the last recovery whose line was returned
 
     def poll(self, view: View | None, node_id: str, running: Collection[str], now_t: float) -> Iterator[str]:
-        """New lines; `running`: workers of this node whose end, if they have ended, has not been told yet."""
+        """Yield the lines about failures and recoveries that are new since the last call.
+
+        `running` names the workers of this node whose end, if they have ended, has not been told yet.
+        """
         if view is None:
             return
         before = self._view
@@ -55,12 +60,16 @@ class FailureLines:
                 yield from self._measure(failure, view)
 
     def finish(self) -> Iterator[str]:
-        """The node's workers have ended."""
+        """Yield the lines of the recoveries that are still untold, once the node's workers have ended."""
         for failure in list(self._failures):
             assert self._view is not None
             yield from self._measure(failure, self._view, is_last_call=True)
 
     def _note_change(self, before: View, view: View, node_id: str, now_t: float) -> Iterator[str]:
+        """Note the failures between two views, and yield a line for each that was on another node.
+
+        Only the node of the lowest surviving rank does so.
+        """
         failed = lost_between(before, view)
         survivor = next((member for member in before.members if member not in failed), None)
         if not failed or survivor is None or survivor.node_id != node_id or before.finished:
@@ -73,6 +82,10 @@ class FailureLines:
                 yield f"rank {member.rank} on another node died" + (f": {cause}" if cause else "")
 
     def _measure(self, failure: _Failure, view: View, *, is_last_call: bool = False) -> Iterator[str]:
+        """Yield how long the recovery from a failure took, once all survivors have committed a step since.
+
+        Missing commits are not awaited in the last call, or for more than `PATIENCE_STEPS` steps.
+        """
         outages.attempt(lambda: self._read(failure), None)
         commits = [
             event
@@ -96,6 +109,7 @@ class FailureLines:
                 yield recovered_line(recovery)
 
     def _read(self, failure: _Failure) -> None:
+        """Add the run's new events to those of a failure, beginning shortly before the failure was seen."""
         if failure.follower is not None:
             failure.events += failure.follower.poll()
         elif (folder := current_run_folder()) is not None:

@@ -125,7 +125,9 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
 
 
 def keep_unions_as_written() -> None:
-    """typing's cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
+    """Bypass typing's cache, so that a union keeps its types in the order in which they are written.
+
+    The cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
 
     What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
     order: LightningCLI would read a limit of 1 batch as 1.0, which means all.
@@ -139,7 +141,7 @@ def keep_unions_as_written() -> None:
 
 
 def has_used_accelerator() -> bool:
-    """Whether an import has initialized an accelerator, which would then fail in forked processes."""
+    """Return whether an import has initialized an accelerator, which would then fail in forked processes."""
     import torch
 
     process = os.fork()
@@ -157,7 +159,7 @@ def _import_name(name: str) -> None:
 
 
 def affects_imports(name: str, variables_read: frozenset[str]) -> bool:
-    """Whether the result of imports, which were seen to read some variables, may depend on an environment variable."""
+    """Return whether the result of imports that have read `variables_read` may depend on the variable `name`."""
     return (
         name == UNKNOWN_VARIABLE
         or name in variables_read
@@ -166,7 +168,7 @@ def affects_imports(name: str, variables_read: frozenset[str]) -> bool:
 
 
 def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], variables_read: frozenset[str]) -> bool:
-    """Whether two environments differ in a variable that the result of imports may depend on."""
+    """Return whether two environments differ in a variable that the result of imports may depend on."""
     changed_names = (name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
     return any(affects_imports(name, variables_read) for name in changed_names)
 
@@ -176,6 +178,7 @@ def can_fork(words: Sequence[str]) -> bool:
 
 
 def environment_at_start() -> dict[str, str]:
+    """Return the environment variables that this process was started or forked with, without later changes."""
     if _environment_at_fork:
         return dict(_environment_at_fork)
     words = Path("/proc/self/environ").read_bytes().split(b"\0")
@@ -251,7 +254,7 @@ def exit_as_python_would(error: BaseException | None) -> NoReturn:
 
 
 class ForkServerLoop:
-    """What runs in the fork server's process; `ForkServer` is the agent's handle of it."""
+    """The loop that runs in the fork server's process; `ForkServer` is the agent's handle of that process."""
 
     def __init__(self, agent: int, channel: socket.socket) -> None:
         self._agent = agent
@@ -324,7 +327,10 @@ class ForkServerLoop:
                 worker.close()
 
     def _fork(self) -> bool:
-        """Fork a worker; true in the worker. Its first parent ends at once: the kernel then gives it to the agent."""
+        """Fork a worker; return True in the worker, and False in the server.
+
+        The worker's first parent ends at once: the kernel then gives the worker to the agent.
+        """
         pid_reader, pid_writer = os.pipe()
         start_reader, start_writer = os.pipe()
         with warnings.catch_warnings():
@@ -379,7 +385,7 @@ def _until_agent_ends() -> Iterator[None]:
 
 
 def serve(channel: socket.socket, agent: int) -> NoReturn:
-    """Be the fork server of an agent; in each forked process, be the worker."""
+    """Run the fork server of an agent; in each forked process, run the worker's script and exit."""
     error: BaseException | None = None
     try:
         show_command(["elaswave: fork server"])
@@ -448,6 +454,7 @@ class ForkServer:
         send_message(self._socket, self._setup)
 
     def _start_process(self, server_end: socket.socket, environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+        """Start the server's process: as a fork of the agent if that is possible, or else as a new interpreter."""
         agent = os.getpid()
         with adopting():
             if self._output is None and _can_serve(environment):
@@ -473,7 +480,7 @@ class ForkServer:
         return self._process.pid
 
     def wait_for_imports(self) -> bool:
-        """Whether the server can fork now; only the first call waits for that."""
+        """Return whether the server has done its imports and can fork; only the first call waits for that."""
         patience_s = IMPORT_TIMEOUT_S if self._is_first_wait else 0.0
         self._is_first_wait = False
         if not self._is_ready and is_readable(self._socket.fileno(), patience_s):
@@ -483,7 +490,10 @@ class ForkServer:
     def fork(
         self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int, stdin: int = 0
     ) -> AdoptedProcess | None:
-        """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
+        """Fork a worker, or return None if the caller has to start it.
+
+        The first call waits until the server has done its imports.
+        """
         if self._start_count > STARTS_MAX:
             return None
         try:
@@ -507,9 +517,10 @@ class ForkServer:
 
 
 def _can_serve(environment: Mapping[str, str]) -> bool:
-    """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread.
+    """Return whether a fork of this process can be the fork server.
 
-    It must not have initialized CUDA, as torchrun does with a torch that is built for it, to choose NUMA options.
+    This process must have imported torch as a worker would, and have one thread. It must not have initialized CUDA, as
+    torchrun does with a torch that is built for it, to choose NUMA options.
     """
     is_alike = not imports_would_differ(environment_at_start(), environment, frozenset())
     return is_alike and "torch" in sys.modules and threading.active_count() == 1 and not has_used_accelerator()
@@ -517,7 +528,7 @@ def _can_serve(environment: Mapping[str, str]) -> bool:
 
 @contextlib.contextmanager
 def adopting() -> Iterator[None]:
-    """In this context, descendants of this process become its children when their parent ends."""
+    """Make descendants of this process its children if their parent ends within this context."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     try:

@@ -5,7 +5,10 @@ from elaswave.base.topology import View, absent_from
 
 
 def join_line(before: View | None, view: View, node_id: str) -> str | None:
-    """Word what a node prints when it sees a view; `before` is the one that it saw last."""
+    """Return the line that a node prints about joining workers when it sees a view, or None.
+
+    `before` is the view that the node saw last.
+    """
     if view.finished or not view.members:
         return None
     if before is None:

@@ -17,7 +17,7 @@ REMEDY = f"name the interface between the hosts in {NCCL_VARIABLE} or {GLOO_VARI
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Network:
-    """What a node knows when it starts, if its job may have other hosts."""
+    """What a starting node knows about its network, if its job may have other hosts."""
 
     bind: str = ""  # `elasticity.bind`, if the user has set it
     local_addr: str = ""  # torchrun's flag
@@ -34,13 +34,17 @@ class Choice:
 
 
 def for_one_host(seeds: Sequence[tuple[str, int]], bind: str, local_addr: str) -> str:
-    """No variable counts: it may be meant for a cluster, and would open the job to its network."""
+    """Return the address at which the workers of a job on a single host listen.
+
+    Variables that name interfaces are ignored: they may be meant for a cluster, and would open the job to its network.
+    """
     return bind or local_addr or tcp.own_address(seeds) or LOOPBACK
 
 
 def observe(
     seeds: Sequence[tuple[str, int]], bind: str, local_addr: str, environ: Mapping[str, str], *, has_nccl: bool
 ) -> Network:
+    """Collect this host's interfaces, its route and the user's settings, from which `choose` picks an address."""
     names = (NCCL_VARIABLE, GLOO_VARIABLE) if has_nccl else (GLOO_VARIABLE, NCCL_VARIABLE)
     return Network(
         bind=_as_announced(bind),
@@ -53,7 +57,10 @@ def observe(
 
 
 def _as_announced(host: str) -> str:
-    """A name that stands for loopback here becomes that address; the address of all interfaces names none."""
+    """Return a host as it is announced to other workers.
+
+    A name that stands for loopback here becomes that address; the address of all interfaces becomes an empty string.
+    """
     try:
         address = ipaddress.ip_address(socket.getaddrinfo(host, None)[0][4][0])
     except (OSError, ValueError):
@@ -64,7 +71,10 @@ def _as_announced(host: str) -> str:
 
 
 def choose(network: Network) -> Choice:
-    """Loopback only where the job may still turn out to have one host; the primary refuses it to any other."""
+    """Choose the address at which workers listen, with warnings for the user; raise LaunchError if none can work.
+
+    Loopback is chosen only where the job may still turn out to have one host; the primary refuses it to any other host.
+    """
     if network.bind:
         if is_loopback(network.bind) and not network.is_seed_here:
             raise LaunchError(

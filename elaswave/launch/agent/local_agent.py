@@ -78,6 +78,8 @@ class PerRankContext(SubprocessContext):
 
 
 class ElasticAgent(LocalElasticAgent):
+    """torchrun's local agent, changed to replace single workers and to leave the job at a signal."""
+
     def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         if self._handler.flags.run_path:  # torch would call a function, and end all workers when one fails
@@ -104,7 +106,7 @@ class ElasticAgent(LocalElasticAgent):
                 self._remove_file_history()
 
     def _remove_file_history(self) -> None:
-        """Unless the job goes on without this node."""
+        """Remove the job's file history from the run folder, unless the job goes on without this node."""
         folder = current_run_folder()
         if folder is None or not isinstance(self._pcontext, PerRankContext):
             return
@@ -126,13 +128,14 @@ class ElasticAgent(LocalElasticAgent):
         return pids
 
     def _start_first_process(self, spec: WorkerSpec, env: dict[str, str], **options: Any) -> WorkerProcess:
-        """`env` stays the rank's, for its later processes."""
+        """Start the first process of a rank. `env` is changed in place, and is kept for the rank's later processes."""
         if getattr(spec, "virtual_local_rank", False):  # LOCAL_RANK is 0 for all, and each sees another GPU
             env[LOCAL_RANK] = str(options["local_rank_id"])
             env[GPUS_OF_RANKS] = gpus_of_ranks(os.environ.get(VISIBLE), spec.local_world_size)
         return WorkerProcess(self._program, env, **options)
 
     def _supervise(self, context: SubprocessContext, max_restarts: int) -> None:
+        """Turn torch's process context into a `PerRankContext`, whose workers are replaced one by one."""
         settings = self._handler.settings
         wait_notice = WaitNotice(
             started_s=SYSTEM.monotonic(),
@@ -200,6 +203,7 @@ class ElasticAgent(LocalElasticAgent):
         return result
 
     def _show_changes(self, workers: LocalWorkers) -> None:
+        """Print the new lines about failures, recoveries and workers that have joined."""
         if workers.rounds.keeps_processes or not agent_log.isEnabledFor(logging.WARNING):
             return
         service = self._handler.node()
@@ -213,7 +217,10 @@ class ElasticAgent(LocalElasticAgent):
         self._shown_view = view
 
     def _check_other_notices(self) -> None:
-        """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
+        """Begin to leave the job if the cloud or another node has given notice.
+
+        Such a notice acts like SIGTERM, but a real SIGTERM that follows doesn't count as a second signal.
+        """
         if self._handler.is_leaving:
             return
         if self._spot_notice.is_set():
@@ -223,14 +230,17 @@ class ElasticAgent(LocalElasticAgent):
         self._handler.is_leaving |= bool(self._why_leaving)
 
     def _exit_barrier(self) -> None:
-        """After the end of this node's workers, wait until the view has no members."""
+        """Wait until the view has no members, after this node's workers have ended."""
         if not isinstance(self._pcontext, PerRankContext):
             super()._exit_barrier()
         else:
             self._handler.wait_for_others(Deadline(self._exit_barrier_timeout))
 
     def _check_membership(self, context: PerRankContext) -> None:
-        """If this node was fenced, rejoin as a new node with new workers; raise any other error of the service."""
+        """Rejoin as a new node with new workers if this node was fenced; raise any other error of the service.
+
+        A script that falls back to running as under torchrun begins again instead.
+        """
         service = self._handler.node()
         error = service.error
         if (
@@ -267,6 +277,7 @@ class ElasticAgent(LocalElasticAgent):
         return stop_timeout_s(self._handler.settings, current_run_folder(), context.workers.ranks.mailboxes)
 
     def _leave(self, context: PerRankContext) -> None:
+        """Take this node out of the job: let its workers stop within the stop timeout, then kill what is left."""
         deadline = StopDeadline(self._handler.settings, current_run_folder(), mailboxes=context.workers.ranks.mailboxes)
         received = self._notice.signal or signal.SIGTERM
         view = self._handler.node().view
@@ -296,6 +307,10 @@ class ElasticAgent(LocalElasticAgent):
         context.close(signal.SIGTERM)
 
     def _status_after_leave(self, context: PerRankContext, running: list[Rank]) -> int:
+        """Return this agent's exit status after it has left, waiting a while for the other nodes to leave, too.
+
+        It is 0 if the job has finished in full, `leave_status` if the others go on, and otherwise 128 plus the signal.
+        """
         service = self._handler.node()
         settings = self._handler.settings
         # a scheduler that stops all together may kill the others as soon as this node has ended
@@ -323,7 +338,7 @@ def _keeping_sighup_ignored() -> Iterator[None]:
 
 
 def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:
-    """Our agent for our rendezvous, torch's for any other."""
+    """Return ElasWave's agent if the rendezvous backend is `elaswave`, and torch's agent otherwise."""
     agent_class = ElasticAgent if spec.rdzv_handler.get_backend() == "elaswave" else LocalElasticAgent
     return agent_class(spec, *args, **kwargs)
 

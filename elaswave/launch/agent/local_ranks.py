@@ -93,14 +93,14 @@ class LocalRanks:
 
     @property
     def mailboxes(self) -> list[Mailbox]:
-        """Of the newest process of each rank."""
+        """The mailbox of the newest process of each rank."""
         return [rank.process.mailbox for rank in self._ranks]
 
     def exit_report(self, rank: Rank) -> ExitReport | None:
         return exit_report.read(rank.process.mailbox)
 
     def is_out_of_memory(self, process: WorkerProcess) -> bool:
-        """Whether the kernel has killed a process for that."""
+        """Return whether the kernel has killed a process for lack of memory."""
         return self.service.oom_kills.has_killed(process.worker_id, process.exit_code)
 
     def describe_exit(self, process: WorkerProcess) -> str:
@@ -108,14 +108,14 @@ class LocalRanks:
         return describe_exit(process.exit_code, is_out_of_memory=self.is_out_of_memory(process))
 
     def warn(self, message: str) -> None:
-        """On the console, and in the run's events."""
+        """Print a warning on the console, and record it in the run's events."""
         agent_log.warning("%s", message)
         self.service.recorder.emit(Error, message=message, is_warning=True)
 
     # -- starting ----------------------------------------------------------------------------------------------
 
     def restart(self, rank: Rank) -> None:
-        """Start a new process for a rank; if that fails, it is due again a little later."""
+        """Start a new process for a rank; if that fails, schedule another try a little later."""
         rank.restart_count += 1
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
@@ -164,7 +164,7 @@ class LocalRanks:
         rank.restart_at_s = None
 
     def expect_to_join(self, process: WorkerProcess) -> None:
-        """The service waits for this process to join, and ends it if that takes too long."""
+        """Tell the node's service to wait for this process to join, and to end it if that takes too long."""
         self.service.expect(process.worker_id, process.pid)
 
     def reactivate(self, rank: Rank) -> None:
@@ -179,7 +179,7 @@ class LocalRanks:
             rank.process.kill()
 
     def retire(self, rank: Rank) -> None:
-        """The rank gets no further process."""
+        """Mark a rank as inactive, so that it gets no further process."""
         self._context._running_local_ranks.discard(rank.local_rank)
         self.report_retired()
 
@@ -201,7 +201,11 @@ class LocalRanks:
         return failure.message
 
     def close(self, *, has_job_failed: bool) -> RunProcsResult:
-        """No rank is active any more. The job has succeeded if one of them has finished it."""
+        """Close torch's process context once no rank is active, and return the result for torchrun.
+
+        The result is a failure if `has_job_failed`, or if every rank has failed; one rank that has finished the job is
+        enough.
+        """
         context = self._context
         context.close()
         if has_job_failed or len(context._failures) == context.nprocs:

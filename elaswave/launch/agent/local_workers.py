@@ -1,7 +1,7 @@
 """Supervises the workers of one node, whatever script they run.
 
 When a process of a job's member ends, its rank alone gets a spare or a new process. When the script keeps its own
-processes, `round_runner` starts all of them again. `restarts` decides for both whether and when.
+processes, `round_runner` starts all of them again. `restarts/policy.py` decides for both whether and when.
 """
 
 import os
@@ -68,7 +68,10 @@ class LocalWorkers:
         self._begin_attempt()
 
     def _begin_attempt(self) -> None:
-        """The script begins, or begins again as under torchrun: only what happens from here on decides its status."""
+        """Forget earlier failures, as the script begins, or begins again as under torchrun.
+
+        Only what happens from here on decides the script's status.
+        """
         self.first_failure = ""
         self._has_job_failed = False  # a member has ended with an error that would repeat
         self._has_failed_after_loop = False
@@ -94,7 +97,7 @@ class LocalWorkers:
         return None
 
     def fall_back_on_probation(self) -> bool:
-        """The job has failed. True if its script begins again as under torchrun."""
+        """Start the script again as under torchrun if the job has failed on probation; return whether it does."""
         # A script that catches an error and exits leaves its loop first, which finishes the job.
         has_succeeded = self.ranks.is_job_finished and not self._has_failed_after_loop
         return not has_succeeded and self.rounds.fall_back_on_probation()
@@ -109,7 +112,7 @@ class LocalWorkers:
                 service.give_up_successor()
 
     def _will_script_join(self) -> bool:
-        """Whether the script will join the job, as far as that is known before it has."""
+        """Return whether the script will join the job, as far as that is known in advance."""
         if self.rounds.keeps_processes:
             return False
         are_all_elastic = all(rank.process.marks.has_become_elastic for rank in self.ranks)
@@ -124,6 +127,7 @@ class LocalWorkers:
     # -- one rank ----------------------------------------------------------------------------------------------
 
     def _check_rank(self, rank: Rank) -> None:
+        """Poll a rank's process and act on its end, or replace it if a replacement is due."""
         if self._has_job_failed and not rank.has_joined:
             rank.process.kill()
             self._give_up(rank, "the job has failed", None)
@@ -152,13 +156,19 @@ class LocalWorkers:
                 self._handle_exit(rank, exit_code)
 
     def _begin_again(self, rank: Rank) -> None:
-        """With the seed of the others, which no spare has either. That is no failure."""
+        """Schedule a new process for a rank whose worker has ended to begin again with the seed of the others.
+
+        That is no failure. The spares are ended, as they lack that seed, too.
+        """
         self.spares.end_doomed()
         self.ranks.service.forget(rank.process.worker_id)
         rank.restart_at_s = SYSTEM.monotonic()
 
     def _note_lack_of_memory(self, rank: Rank) -> None:
-        """Once: each death says so, too."""
+        """Warn and start no more spares if the kernel has killed a rank's process for lack of memory.
+
+        This warns only once, as the line about each death names the cause, too.
+        """
         if self._has_lacked_memory or not self.ranks.is_out_of_memory(rank.process):
             return
         if self.ranks.service.why_killed(rank.process.worker_id):  # the kernel's victim was another process
@@ -179,9 +189,14 @@ class LocalWorkers:
             self.ranks.restart(rank)
 
     def _gets_spare(self, rank: Rank, waited_s: float) -> bool:
+        """Give a rank to a spare if one is ready; return whether that has happened, or a spare is worth waiting for."""
         return self.spares.take_over(rank) or self.spares.is_worth_waiting_for(waited_s)
 
     def _handle_exit(self, rank: Rank, exit_code: int) -> None:
+        """Report the end of a rank's process, then give the rank a spare, schedule a restart, or retire the rank.
+
+        Raises LaunchError if the job can't go on without a rank that is given up.
+        """
         report = self.ranks.exit_report(rank) if exit_code else None
         if exit_code == EXIT_DIFFERS and report is not None and _is_unfit_successor(rank, report):
             self._give_up_successor(rank, report)
@@ -224,14 +239,20 @@ class LocalWorkers:
         self._check_rank(rank)
 
     def _give_up_successor(self, rank: Rank, report: ExitReport) -> None:
-        """Keep its rank for the restart of all workers that follows. The cause need not lie in the script."""
+        """Warn that the main worker's successor can't join, and start an ordinary worker in its place.
+
+        That keeps the rank for the restart of all workers that follows. The cause need not lie in the script.
+        """
         what = report.error.partition(". ")[0]
         self.ranks.warn(f"the main worker's successor can't join, as it {what}")
         rank.successor_variables = {}
         self.ranks.restart(rank)
 
     def _choose_next_process(self, rank: Rank) -> None:
-        """No spare can replace a worker that has run the script's setup as the main one."""
+        """Decide whether the next process of a rank is a successor of the main worker.
+
+        No spare can replace a worker that has run the script's setup as the main one.
+        """
         rank.successor_variables = successor.variables_after(rank.process.mailbox, rank.successor_variables)
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
@@ -289,7 +310,10 @@ class LocalWorkers:
     # -- all ranks ---------------------------------------------------------------------------------------------
 
     def _go_back(self) -> None:
-        """All workers end, to resume from an older checkpoint. No spare has the script's state of that step."""
+        """Let all workers end and schedule their restart, so that they resume from an older checkpoint.
+
+        The spares are killed, as none has the script's state of that step.
+        """
         self.spares.kill_all()
         self.kill_newcomers()
         deadline = Deadline(GO_BACK_S)
@@ -305,7 +329,10 @@ class LocalWorkers:
                 rank.restart_at_s = SYSTEM.monotonic()
 
     def restart_all(self, service: "NodeService") -> None:
-        """This node was fenced, and has joined the job anew with this service."""
+        """Schedule new processes for all active ranks, after this node has joined a job anew with this `service`.
+
+        A node does so after it was fenced, or to fall back together with the other nodes.
+        """
         self.ranks.service = service
         self.ranks.report_retired()
         self.spares.forget_view()
@@ -317,7 +344,7 @@ class LocalWorkers:
             rank.restart_at_s = SYSTEM.monotonic()
 
     def let_end(self, deadline: Deadline) -> None:
-        """After the end of the job: let members exit by themselves, as they may save a last step, and kill the rest."""
+        """Let members exit by themselves after the job has ended, as they may save a last step, and kill the rest."""
         if self.rounds.has_peers:
             self.rounds.let_end(deadline)
         else:
@@ -332,6 +359,7 @@ class LocalWorkers:
         self.kill_all()
 
     def kill_newcomers(self) -> None:
+        """Kill the processes of ranks that have not joined the job yet."""
         view = self.ranks.service.view
         for rank in self.ranks.active:
             if not rank.has_joined and (view is None or view.rank_of(rank.process.worker_id) is None):
@@ -356,12 +384,17 @@ def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:
 
 
 def _has_failed_in_setup(rank: Rank, exit_code: int, report: ExitReport | None) -> bool:
+    """Return whether a replacement has ended with an error of its script before it joined or replayed steps."""
     is_of_script = exit_code > 0 and exit_code not in (EXIT_FENCED, EXIT_ORPHAN)
     return is_of_script and rank.is_replacement and not rank.has_joined and not (report and report.is_replaying)
 
 
 def _has_asked_to_go_back(rank: Rank) -> bool:
-    """A script may end with the same status. Where the storage can't tell, a member is believed."""
+    """Return whether a worker's `EXIT_GOES_BACK` really asks to resume from an older checkpoint.
+
+    A script may end with the same status, so a file in the run folder decides. If the storage can't tell, a member is
+    believed.
+    """
     folder = current_run_folder()
     if folder is None or rank.process.marks.keeps_processes:
         return False

@@ -21,7 +21,9 @@ STOP_TIMEOUT_S = 5.0
 
 
 class MemoryGuard:
-    """`has_rank` tells from any thread whether the standby with a worker id has become a worker.
+    """Tells whether another standby fits into memory, and kills standbys when the workers need that memory.
+
+    `has_rank` tells from any thread whether the standby with a worker id has become a worker.
 
     Attributes:
         are_workers_measured: all have trained, so they have about the size that they will keep.
@@ -42,12 +44,13 @@ class MemoryGuard:
     # -- in the agent's thread ---------------------------------------------------------------------------------
 
     def note_training(self, workers: Sequence[WorkerProcess]) -> None:
+        """Measure the workers' memory as soon as all of them have trained."""
         if not self.are_workers_measured and workers and all(worker.has_trained for worker in workers):
             self._measure(workers)
             self.are_workers_measured = True
 
     def why_no_room(self, workers: Sequence[WorkerProcess]) -> str:
-        """Empty if one more standby fits beside these workers."""
+        """Return why one more standby doesn't fit into memory beside these workers; empty if it fits."""
         self._measure(workers)
         with self._changed:
             growing = [*self._standbys, *(worker for worker in workers if not worker.has_trained)]
@@ -58,6 +61,7 @@ class MemoryGuard:
         return f"it needs {size(needed_bytes)} and a reserve of {size(room.reserve_bytes)}, but {room.describe()}"
 
     def add(self, standby: WorkerProcess) -> None:
+        """Begin to watch a standby, and tell the kernel to kill it first when memory runs out."""
         with self._changed:
             host_memory.set_oom_score_adj(standby.pid, KILLED_FIRST)
             self._standbys[standby] = processes.started_ticks(standby.pid)
@@ -67,14 +71,17 @@ class MemoryGuard:
             self._thread.start()
 
     def release(self, standby: WorkerProcess) -> None:
-        """It has become a worker, or has ended."""
+        """Stop watching a standby that has become a worker or has ended; a living one gets a worker's OOM score."""
         with self._changed:
             ticks = self._standbys.pop(standby, None)
             if ticks is not None and processes.is_alive(standby.pid, ticks):
                 host_memory.set_oom_score_adj(standby.pid, self._worker_score)
 
     def take_ended(self) -> dict[WorkerProcess, Room | None]:
-        """The standbys that were killed here since the last call; None for those that gave way to starting workers."""
+        """Return the standbys that this guard has killed since the last call, each with the room at that time.
+
+        The room is None for those that gave way to workers that were still starting.
+        """
         with self._changed:
             ended = self._ended
             self._ended = {}
@@ -101,7 +108,7 @@ class MemoryGuard:
                 self._changed.wait(self._check() if self._standbys else None)
 
     def _check(self) -> float:
-        """Returns the time until the next check."""
+        """Kill the standbys if the memory's reserve is touched; return the seconds until the next check."""
         are_workers_measured = self.are_workers_measured
         room = room_in(self._gauge.pools(), are_workers_measured=are_workers_measured)
         for standby, ticks in [*self._standbys.items()]:

@@ -93,7 +93,7 @@ class WorkerLogs:
 
 
 def _tails_of(context: SubprocessContext) -> "list[tail_log.TailLog]":
-    """torch's own tails: a list, or before torch 2.11 one attribute per stream."""
+    """Return torch's own log tails, which it keeps in a list, or before torch 2.11 in one attribute per stream."""
     tails = getattr(context, "_tail_logs", None)
     if tails is None:
         tails = [getattr(context, "_stdout_tail", None), getattr(context, "_stderr_tail", None)]
@@ -109,7 +109,7 @@ def _writable(destination: OutputPaths) -> OutputPaths:
 
 
 def _numbered(path: str, count: int) -> str:
-    """`stdout.log` or `stdout.r1.log` -> `stdout.r2.log`."""
+    """Return a log's path with the number of a restart: `stdout.log` or `stdout.r1.log` -> `stdout.r2.log`."""
     if path in (TERMINAL, os.devnull):
         return path
     stem, _, suffix = os.path.basename(path).partition(".")
@@ -118,14 +118,14 @@ def _numbered(path: str, count: int) -> str:
 
 
 def _log_of_spare(paths: dict[int, str], path: Path) -> str:
-    """`path` if any rank logs to a file, as a spare may replace any of them."""
+    """Return where a spare's stream goes: to `path` if any rank logs to a file, as it may replace any of them."""
     if set(paths.values()) - {TERMINAL, os.devnull}:
         return str(path)
     return os.devnull if set(paths.values()) == {os.devnull} else TERMINAL
 
 
 def last_line(path: str) -> str:
-    """The last line of a worker's log file; empty if it has none."""
+    """Return the last line of a worker's log file; empty if there is none."""
     if path in (TERMINAL, os.devnull):
         return ""
     try:
@@ -172,7 +172,9 @@ class WaitNotice:
     _paused_since_s: float | None = None
 
     def next_line(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
-        """A line for the user, or None; `waits_for` tells what a job that does not form lacks, if this node knows.
+        """Return a line for the user if the job has not formed, has paused or has resumed; otherwise None.
+
+        `waits_for` tells what a job that does not form lacks, if this node knows.
 
         Each pause gives one, and another when the number of workers changes. A job that does not form gives one each
         time it has taken twice as long.

@@ -1,4 +1,4 @@
-"""If a job fails in its first two steps, and its script has not asked to be elastic, the fault may be elaswave's.
+"""The probation of a job: a failure in its first two steps may be elaswave's, unless the script asked to be elastic.
 
 The script then runs once more as under torchrun. A worker that commits the second step tells its agent. For the agents
 of other nodes, it also removes a file that marks the probation: that works on a full disk, too.
@@ -25,13 +25,13 @@ ERROR_FILE = "first-error.txt"  # in the run folder
 
 
 def resume_setting() -> str:
-    """`checkpoint.resume`, as far as a launcher is told."""
+    """Return the value of `checkpoint.resume` that the launcher was given; empty if it was given none."""
     settings = {given.key: given.value for given in given_to_launcher(os.environ)}
     return settings.get("checkpoint.resume") or os.environ.get(f"{CHECKPOINT_VARIABLE_PREFIX}RESUME", "")
 
 
 def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
-    """The error of a job's first failed worker, if a run without elaswave might succeed and would lose nothing."""
+    """Return the error of a job's first failed worker if a run without elaswave might succeed and lose nothing."""
     if report is None:
         was_ended = -exit_code in EXTERNAL_SIGNALS or exit_code in (EXIT_FENCED, EXIT_ORPHAN)
         return None if was_ended or resume else ExitReport(error=describe_exit(exit_code))
@@ -41,7 +41,10 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
 
 
 class Probation:
-    """Create it before the workers have trained."""
+    """Tracks whether a job is still in its first two steps, and keeps its first failure there.
+
+    Create it before the workers have trained.
+    """
 
     def __init__(self, ranks: LocalRanks) -> None:
         self._ranks = ranks
@@ -68,7 +71,7 @@ class Probation:
         return not self._has_file or outages.attempt(partial(patient_reads.exists, self._folder / PROBATION_FILE), True)
 
     def note_exit(self, process: WorkerProcess, exit_code: int, report: ExitReport | None) -> None:
-        """Later failures may only follow from the first one."""
+        """Note a worker's exit. Only the first failure is kept, as later ones may just follow from it."""
         self._ask_workers()  # before this one's rank gets another process
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True
@@ -76,17 +79,20 @@ class Probation:
                 self._first_failure = suspicious_failure(exit_code, report, resume_setting())
 
     def note_end_of_job(self, error: str) -> None:
-        """Perhaps only the workers of other nodes have failed."""
+        """Take the job's error as the first failure if this node has seen none: only other nodes may have failed."""
         if not self._has_seen_failure:
             self._first_failure = suspicious_failure(1, ExitReport(error=error), resume_setting())
 
     def concerns_workers(self) -> bool:
-        """Whether the job is on probation, and the script of this node's workers has become elastic without asking."""
+        """Return whether the job is on probation, and this node's script has become elastic without asking."""
         is_any_elastic = any(rank.process.marks.has_become_elastic for rank in self._ranks)
         return (self._first_failure is not None or is_any_elastic) and self._is_running()
 
     def fail(self) -> tuple[ExitReport, Path] | None:
-        """The job is about to end with an error. If it is on probation: its first error, and the file with that."""
+        """Save the first error of a job that fails on probation, and return it with its file; otherwise None.
+
+        Call this when the job is about to end with an error.
+        """
         failure = self._first_failure
         if failure is None or self._folder is None or not self._is_running():
             return None

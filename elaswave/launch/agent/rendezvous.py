@@ -143,13 +143,13 @@ class ElasticRendezvous(RendezvousHandler):
         return False
 
     def set_closed(self) -> None:
-        """Nothing to close: a job ends when its workers have finished."""
+        """Do nothing: a job ends when its workers have finished."""
 
     def num_nodes_waiting(self) -> int:
         return 0  # any other value makes torchrun restart all local workers
 
     def node(self) -> "NodeService":
-        """The node's service; exists only after `next_rendezvous`."""
+        """Return the node's service; raise LaunchError before `next_rendezvous` has started it."""
         if self._service is None:
             raise LaunchError("the node's service is not running")
         return self._service
@@ -172,7 +172,10 @@ class ElasticRendezvous(RendezvousHandler):
         return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
 
     def enter_job(self) -> "NodeService":
-        """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
+        """Join the job or create it, and return the node's new service.
+
+        A node that was in the job before only joins. Returns early if this node leaves.
+        """
         from elaswave.launch.launch_settings import variables_for_workers
 
         self._stop_service()
@@ -191,14 +194,17 @@ class ElasticRendezvous(RendezvousHandler):
         return service
 
     def enter_new_job(self) -> "NodeService":
-        """The job has ended, and its nodes found another one in the same run folder."""
+        """Create or join another job in the same run folder, as all nodes do after their job has ended."""
         self._stop_service()
         self._service = None
         self._known_folder = run_folder.current_run_folder()
         return self.enter_job()
 
     def _await_admission(self, service: "NodeService") -> bool:
-        """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
+        """Wait until the job admits this node; return False if the node is told to leave before.
+
+        The service's search for the job has a time limit, and raises when that is over.
+        """
         next_report = Deadline(SEARCH_REPORTED_S)
         while not service.wait_admitted(Deadline(POLL_S)):
             if self.is_leaving:
@@ -214,7 +220,7 @@ class ElasticRendezvous(RendezvousHandler):
         return True
 
     def wait_for_others(self, deadline: Deadline) -> None:
-        """After the end of this node's workers, wait until the view has no members, or this node leaves the job."""
+        """Wait until the view has no members, or this node leaves the job; call it after this node's workers end."""
         while not (self.is_leaving or deadline.passed()):
             view = self.node().wait_empty(Deadline(POLL_S))
             if view is None or not view.members or self.node().error is not None:
@@ -264,7 +270,10 @@ class ElasticRendezvous(RendezvousHandler):
         )
 
     def _workers_per_node(self) -> int:
-        """Only our own agent tells this handler."""
+        """Return the number of workers of this node; raise LaunchError if it is unknown.
+
+        Only ElasWave's own agent tells this handler; otherwise a variable or torchrun's flag gives it.
+        """
         from torch.distributed.run import determine_local_world_size
 
         workers = self.local_world_size or os.environ.get(WORKERS_PER_NODE) or self.flags.nproc_per_node
@@ -303,14 +312,17 @@ class ExitBarrier:
         return 0
 
     def set(self, _key: str, _value: object) -> None:
-        """Does nothing: no process reads the value."""
+        """Do nothing: no process reads the value."""
 
     def wait(self, _keys: list[str], *_: object) -> None:
         self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
 
 
 def _explain_master(host: str, port: int, node_rank: int) -> None:
-    """torchrun has just said that it ignores these flags. Its own first node would listen on all interfaces."""
+    """Tell the user that `--master-addr` and `--node-rank` apply, as torchrun has just said that it ignores them.
+
+    Also warn a first node whose host lacks that address: torchrun's own first node would listen on all interfaces.
+    """
     from elaswave.control.service.tcp import is_this_host
 
     agent_log.info("--master-addr and --node-rank do apply: the nodes meet at %s, port %d", host, port)

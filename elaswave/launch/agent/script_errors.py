@@ -34,13 +34,17 @@ class ScriptErrors:
                 self._of_main_task[rank.local_rank] = report
 
     def note_given_up(self, rank: Rank, report: ExitReport) -> None:
-        """The replacement of a script's rank 0 repeats its task while it catches up, so it fails there as no member."""
+        """Note the main worker's task as undone if its replacement is given up with the same traceback.
+
+        The replacement of a script's rank 0 repeats that task while it catches up, so it fails there without being a
+        member.
+        """
         first = self._of_main_task.get(rank.local_rank)
         if first is not None and report.lacks_state and report.is_main and report.trace == first.trace:
             self._undone_task = first
 
     def why_job_has_failed(self) -> str:
-        """All workers of this node have ended; empty if no error stands against their success."""
+        """Return why the job counts as failed, once this node's workers have ended; empty if no error says so."""
         for worker_id, report in self._behind_batches.items():
             final_step = self._ranks.service.final_step_after(worker_id)
             if final_step is None or final_step == report.computed_step:
@@ -55,13 +59,17 @@ class ScriptErrors:
         return self._why_one_is_left()
 
     def why_job_cannot_go_on(self) -> str:
-        """A rank was given up; empty unless the whole job is down to the only worker that could start."""
+        """Return an error if the whole job is down to the only worker that could start; otherwise an empty string.
+
+        Call this after a rank was given up.
+        """
         view = self._ranks.service.view
         active = self._ranks.active
         is_alone = len(active) == 1 and view is not None and view.worker_ids() == (active[0].process.worker_id,)
         return self._why_one_is_left() if is_alone else ""
 
     def _why_one_is_left(self) -> str:
+        """Return an error if at most one worker of this node could start; otherwise an empty string."""
         if not self._start_errors:
             return ""
         trained = self._ranks.service.trained_ranks()

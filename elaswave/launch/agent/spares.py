@@ -75,7 +75,10 @@ class Spares:
             self._start_if_room()
 
     def take_over(self, rank: Rank) -> bool:
-        """Make the spare that the service has activated for this rank, or activates now, its process."""
+        """Give a rank the spare that the service has activated for it, or activates now.
+
+        Return whether there is such a spare.
+        """
         activated = self._ranks.service.spare_pid_for(rank.local_rank) if self._spares else None
         if activated is None:
             return False
@@ -90,7 +93,7 @@ class Spares:
         return True
 
     def is_worth_waiting_for(self, waited_s: float) -> bool:
-        """Whether a lost worker is replaced sooner by a spare that isn't ready yet than by a new process."""
+        """Return whether a spare that isn't ready yet would replace a failed worker sooner than a new process."""
         if self._has_restarts_left and self._is_copy_pending():
             return True
         view = self._ranks.service.view
@@ -98,7 +101,10 @@ class Spares:
         return any(spare.is_copy or (is_training and waited_s < READY_WITHIN_S) for spare in self._spares)
 
     def note_failure(self, report: ExitReport | None) -> None:
-        """A script may have failed because it ran in a fork, or without a GPU: the next spare avoids that."""
+        """Adapt later spares to a failure that may come from running in a fork, or without a GPU.
+
+        Copies are then not adopted any more, or standbys wait for their rank at the framework's import.
+        """
         if report is None:
             return
         if report.is_replaying and report.trace:
@@ -109,7 +115,10 @@ class Spares:
             self.end_doomed()
 
     def end_doomed(self) -> None:
-        """Those that run already would fail alike, and each would cost the rank that it takes a restart."""
+        """Kill the running spares, when they are known to fail as a worker has just done.
+
+        Each would cost the rank that it takes a restart.
+        """
         worker_ids = [spare.process.worker_id for spare in self._spares]
         self.kill_all()
         for worker_id in worker_ids:
@@ -120,7 +129,7 @@ class Spares:
         self._adopts_copies = False
 
     def forget_view(self) -> None:
-        """The node has joined its job anew."""
+        """Forget the last view that was seen, as the node has joined its job anew."""
         self._view_epoch = -1
 
     def kill_all(self) -> None:
@@ -155,7 +164,7 @@ class Spares:
         return self._adopts_copies and bool(self._copies.pending(self._spare_pids))
 
     def _bury_guarded(self) -> None:
-        """Those that have given way to the workers have not failed."""
+        """Clean up the spares that the memory guard has killed to make room for the workers; that is no failure."""
         ended = self._guard.take_ended()
         for spare in [spare for spare in self._spares if spare.process in ended]:
             spare.process.kill()
@@ -193,6 +202,10 @@ class Spares:
             agent_log.warning("spares end before they are activated; starting no more")
 
     def _is_next_due(self, will_script_join: Callable[[], bool]) -> bool:
+        """Return whether another spare should be started now.
+
+        The first ones start early; later ones wait until the members have been unchanged for a while.
+        """
         if not self._has_restarts_left or self._is_copy_pending() or not self._next_room_check.passed():
             return False
         view = self._ranks.service.view
@@ -208,7 +221,11 @@ class Spares:
         return (is_among_first or is_settled) and not self._ranks.service.at_rest()
 
     def _start_if_room(self, copy: socket.socket | None = None) -> None:
-        """A copy shares its memory with the new worker at first, which then grows by as much as a new spare would."""
+        """Start a spare, or adopt a `copy`, if the node's memory has room for it.
+
+        A copy needs as much room: it shares its memory with the new worker at first, which then grows by as much as a
+        new spare would.
+        """
         is_measured = self._guard.are_workers_measured
         if self._waits_for_measure and not is_measured:
             return

@@ -1,4 +1,4 @@
-"""A user has asked for our backend, and a launcher has put another one in its place."""
+"""Handles a launcher that has put another rendezvous backend in the place of ElasWave's, which the user asked for."""
 
 import os
 import sys
@@ -27,6 +27,10 @@ TORCHRUN_STANDALONE = Patch(
 def create_handler(
     create_torch_handler: Callable[[RendezvousParameters], RendezvousHandler], params: RendezvousParameters
 ) -> RendezvousHandler:
+    """Return ElasWave's handler if only `--standalone` has overridden the user's backend, and torch's otherwise.
+
+    If a launcher has overridden the backend in another way, warn that the job runs without ElasWave.
+    """
     TORCHRUN_STANDALONE.check()
     flags = torchrun_flags.of_running_torchrun()
     backend, run_id = torchrun_flags.as_typed(sys.argv, flags, os.environ)

@@ -21,19 +21,19 @@ CHECK_MAX_S = 0.5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Room:
-    """Of the pool that has the least."""
+    """The free memory and the reserve of the memory pool that has the least to spare."""
 
     pool: MemoryPool
     reserve_bytes: int
 
     @property
     def spare_bytes(self) -> int:
-        """Negative if standbys must end."""
+        """The free bytes beyond the reserve; negative if standbys must end."""
         return self.pool.free_bytes - self.reserve_bytes
 
     @property
     def next_check_s(self) -> float:
-        """Soon enough that the reserve isn't used up unseen."""
+        """The seconds until the next check, few enough that the reserve isn't used up unseen."""
         return min(max(self.spare_bytes / GROWTH_BYTES_PER_S, CHECK_MIN_S), CHECK_MAX_S)
 
     def describe(self) -> str:
@@ -48,5 +48,8 @@ def room_in(pools: Sequence[MemoryPool], *, are_workers_measured: bool) -> Room:
 
 
 def bytes_needed(worker_bytes: int, growing_bytes: Sequence[int]) -> int:
-    """For one more standby; `growing_bytes`: the sizes of the other standbys, and of workers that have not trained."""
+    """Return the bytes that one more standby needs, plus those by which other processes will still grow.
+
+    `growing_bytes` has the sizes of the other standbys, and of workers that have not trained.
+    """
     return worker_bytes + sum(max(0, worker_bytes - present_bytes) for present_bytes in growing_bytes)

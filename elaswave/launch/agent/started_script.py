@@ -122,7 +122,7 @@ class StartedScript:
         self._check_restart_settings()
 
     def _check_restart_settings(self) -> None:
-        """Now, and not at the first failure."""
+        """Raise ConfigError for a wrong variable about restarts at the start, and not at the first failure."""
         for switch in (ATOMIC_SAVE, FALLBACK, RESUME_CHECK):
             is_switched_on(switch, os.environ)
         if resumes.split_arguments(os.environ.get(RESUME_ARGS, "")) and not self.words:
@@ -131,7 +131,7 @@ class StartedScript:
 
     @property
     def board(self) -> Board:
-        """Made at its first use, when the run folder is known."""
+        """The board for the script's steps and saves. It is made at its first use, when the run folder is known."""
         if self._board is None:
             self._board = Board.create()
             self._board.reset(stored_record.first_record(self.words))
@@ -139,11 +139,14 @@ class StartedScript:
 
     @property
     def joins_job(self) -> bool:
-        """Whether its spares should start with the workers; those of the trainer have no files to find."""
+        """Whether the script's text shows that it joins the job, so that its spares start with the workers.
+
+        It is False for the built-in trainer, whose spares have no files to find.
+        """
         return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER_MODULE
 
     def variables(self) -> dict[str, str]:
-        """What a worker needs in its environment to `run` this script."""
+        """Return the environment variables that a worker needs to `run` this script."""
         facts = ScriptFacts(
             program=self._program,
             copy_path=self._copy_path(),
@@ -173,7 +176,7 @@ class StartedScript:
 
 
 def _read_file(path: Path) -> bytes | None:
-    """None for what is missing, or is no file, such as a pipe; the worker reports that."""
+    """Return a file's bytes, or None if it can't be read or is no file, such as a pipe; the worker reports that."""
     try:
         return path.read_bytes() if path.is_file() else None
     except OSError:
@@ -197,7 +200,10 @@ def _imports_of_module(name: str, arguments: Sequence[str]) -> ScriptImports:
 
 
 def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
-    """Modules that the trainer imports only with some settings. Wrong settings are ignored: the worker reports them."""
+    """Yield the modules that the trainer imports only with some settings.
+
+    Wrong settings are ignored: the worker reports them.
+    """
     with contextlib.suppress(ConfigError, SystemExit):
         config = load_command(words, TRAINER_MODULE)
         if config.checkpoint.every_steps or config.checkpoint.save_last:
@@ -207,10 +213,13 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
 
 
 class _ImportScanner:
-    """Reads statements in the order in which Python runs them, also those of the user's own modules."""
+    """Finds what a script imports, and which environment variables it sets, without running it.
+
+    It reads statements in the order in which Python runs them, also those of the user's own modules.
+    """
 
     def __init__(self, first_folder: str) -> None:
-        """`first_folder`: where the workers' Python looks for modules before it looks where the agent's does."""
+        """Begin a scan; the workers' Python looks for modules in `first_folder` before the agent's paths."""
         self.modules: list[str] = []
         self.uses_elaswave = False
         self._uses_accelerate = False
@@ -236,7 +245,10 @@ class _ImportScanner:
         )
 
     def import_module(self, name: str) -> None:
-        """`import a.b`, or `from a import b`, where b may be an attribute."""
+        """Follow an import: note an installed module, or scan the files of one of the user's.
+
+        `name` is `a.b` for `import a.b`, and for `from a import b`, where b may be an attribute.
+        """
         root, *rest = name.split(".")
         if root in sys.stdlib_module_names or root == "elaswave":
             return
@@ -271,7 +283,7 @@ class _ImportScanner:
             self.read_text(path, text, package)
 
     def read_text(self, path: Path, text: bytes, package: str) -> None:
-        """Errors are ignored: the worker reports them."""
+        """Scan the source of one file. Errors in it are ignored: the worker reports them."""
         is_first_file = not self._files_read
         self._files_read.add(path)
         self._compiles |= _USES_COMPILER.search(text) is not None
@@ -312,7 +324,7 @@ class _ImportScanner:
 
 
 def _variables_set(code: ast.AST) -> Iterator[str]:
-    """Names of the environment variables that a piece of code sets or removes."""
+    """Yield the names of the environment variables that a piece of code sets or removes."""
     for node in ast.walk(code):
         if (
             isinstance(node, ast.Subscript)
@@ -345,7 +357,7 @@ def _variable_name(node: ast.AST) -> str:
 
 
 def run(words: Sequence[str]) -> None:
-    """Do what `python WORDS...` does: sealed if this process comes late, and elastic if the script is unedited."""
+    """Do what `python WORDS...` does: in the write sandbox if this process comes late, and elastic if unedited."""
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     _print_whole_lines()
     arrival.seal_if_late()
@@ -366,19 +378,25 @@ def run(words: Sequence[str]) -> None:
 
 
 def _print_whole_lines() -> None:
-    """Unbuffered, `print` writes a text and its line end apart, and the line of another worker may come in between."""
+    """Make stdout line-buffered, so that the lines of workers don't mix.
+
+    Unbuffered, `print` writes a text and its line end apart, and the line of another worker may come in between.
+    """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
 
 
 def original_of(path: str, environ: Mapping[str, str]) -> Path:
-    """Where a worker finds the text that a script had when the job began; the script itself if there is no copy."""
+    """Return the path of the text that a script had when the job began; the script's own path if it has no copy."""
     facts = _facts_about(path, environ)
     return Path(path if facts is None else facts.copy_path)
 
 
 def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None:
-    """None without an agent, and for any other program, such as one that the script has started."""
+    """Return what the agent has told about this program.
+
+    That is None without an agent, and for any other program, such as one that the script has started.
+    """
     if FACTS_VARIABLE not in environ:
         return None
     facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
@@ -386,6 +404,7 @@ def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None
 
 
 def _make_elastic_if_unedited(program: str) -> None:
+    """Install the hooks that make an unedited script elastic, or that watch one which keeps its processes."""
     facts = _facts_about(program, os.environ)
     if facts is None:
         return
@@ -406,6 +425,7 @@ def _make_elastic_if_unedited(program: str) -> None:
 
 
 def _run_file(path: str, main: ModuleType) -> None:
+    """Run the script's original text as `__main__`, and report its errors as Python would."""
     try:
         text = original_of(path, os.environ).read_bytes()
     except OSError as error:

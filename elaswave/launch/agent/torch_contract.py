@@ -69,7 +69,7 @@ def why_too_old() -> str | None:
 
 
 def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:
-    """What the installed torch lacks, one line each; empty when the agent can be replaced."""
+    """Return what the installed torch lacks, one line each; empty when the agent can be replaced."""
     if os.environ.get(FORCE_SUPERVISE) == "1":
         return [f"{FORCE_SUPERVISE}=1"]
     if problem := TORCHRUN_INTERNALS.problem():
@@ -98,7 +98,7 @@ def _check(requirement: Requirement) -> str | None:
 
 
 def _names_used(function: Any) -> set[str]:
-    """Global names, attributes and locals that occur in a function's code, comprehensions included."""
+    """Return the global names, attributes and locals that occur in a function's code, comprehensions included."""
     names: set[str] = set()
     codes = [inspect.unwrap(function).__code__]
     while codes:

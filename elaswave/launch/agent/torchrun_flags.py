@@ -33,7 +33,10 @@ JOIN_TIMEOUTS = ("join_timeout", "timeout")  # keys of `--rdzv-conf`: how long c
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TorchrunFlags:
-    """Under torchrun's names and with its `PET_*` variables applied; the defaults are for `elastic_launch`."""
+    """The flags of torchrun that ElasWave reads, under torchrun's names and with its `PET_*` variables applied.
+
+    The defaults are for `elastic_launch`.
+    """
 
     master_addr: str = ""
     master_port: int | str = 0
@@ -53,6 +56,7 @@ class TorchrunFlags:
 
 
 def of_running_torchrun() -> TorchrunFlags:
+    """Return the flags of the torchrun whose `run` is on the call stack; the defaults if there is none."""
     frame = inspect.currentframe()
     while frame is not None:
         module = getattr(frame.f_globals.get("__spec__"), "name", "")  # also if it runs as `__main__`
@@ -67,14 +71,17 @@ def of_running_torchrun() -> TorchrunFlags:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meeting:
-    """Where the nodes of a job find each other."""
+    """The addresses at which the nodes of a job find each other."""
 
     seeds: list[tuple[str, int]]
     is_at_master: bool = False  # by `--master-addr`, whose port belongs to the node with `--node-rank=0`
 
 
 def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: int) -> Meeting:
-    """A single node needs no known port, so it leaves that of `--master-port` to other jobs."""
+    """Return where the nodes meet: at the rendezvous endpoint, or without one at `--master-addr`.
+
+    A single node needs no known port, so it leaves that of `--master-port` to other jobs.
+    """
     if endpoint.strip() or max_nodes == 1 or not flags.master_addr:
         return Meeting(seeds=seeds_of(endpoint, min_nodes if endpoint.strip() else max_nodes))
     port = int(flags.master_port)
@@ -84,12 +91,15 @@ def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: i
 
 
 def wished_index(flags: TorchrunFlags, min_nodes: int) -> int:
-    """`--node-rank`, unless the job may begin without a node before it: ranks have no gaps."""
+    """Return the index that this node asks for: `--node-rank`, or 0 if that is not below `min_nodes`.
+
+    The job might then begin without a node before this one, and ranks have no gaps.
+    """
     return flags.node_rank if 0 <= flags.node_rank < min_nodes else 0
 
 
 def longer_timeouts(flags: TorchrunFlags, settings: Elasticity, environ: Mapping[str, str]) -> dict[str, float]:
-    """Settings that the user has left alone, and for which torchrun's own timeouts allow more time."""
+    """Return torchrun's own timeouts by setting, where they allow more time and the user has left the setting alone."""
     pairs = (pair.partition("=") for pair in flags.rdzv_conf.split(","))
     conf = {key.strip(): value.strip() for key, _, value in pairs}
     given = {
@@ -104,7 +114,7 @@ def longer_timeouts(flags: TorchrunFlags, settings: Elasticity, environ: Mapping
 
 
 def as_typed(argv: Sequence[str], flags: TorchrunFlags, environ: Mapping[str, str]) -> tuple[str, str]:
-    """The backend and the job's name that the user has given, before anything has overridden them."""
+    """Return the backend and the job's name that the user has given, before anything has overridden them."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--rdzv-backend", "--rdzv_backend", nargs="?", default=environ.get("PET_RDZV_BACKEND", ""))
     parser.add_argument("--rdzv-id", "--rdzv_id", nargs="?", default=environ.get("PET_RDZV_ID"))

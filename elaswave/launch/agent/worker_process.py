@@ -48,7 +48,7 @@ class Program:
         self._gpu_listing = GpuListing() if torch.version.cuda else None
 
     def variables(self) -> dict[str, str]:
-        """What every worker is told about the script and the node."""
+        """Return the environment variables that tell every worker about the script and the node's GPUs."""
         gpus = [] if self._gpu_listing is None else self._gpu_listing.result()
         return self.script.variables() | ({NODE_GPUS: json.dumps(gpus)} if gpus else {})
 
@@ -66,12 +66,15 @@ class Program:
 
 
 def _words_of(command: Sequence[str]) -> Sequence[str]:
-    """What follows `python -u`; nothing if this is another program."""
+    """Return the words of a command that follow `python -u`; none if it starts another program."""
     return command[len(PYTHON) :] if tuple(command[: len(PYTHON)]) == PYTHON else ()
 
 
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
-    """Those for cuBLAS and glibc. The seed of hashes stays: torchrun's workers may draw the same."""
+    """Return an environment without the settings that ElasWave has added for cuBLAS and glibc.
+
+    The seed of hashes stays: torchrun's workers may draw the same.
+    """
     plain = bootstrap.without_tunable(environment)
     if plain.pop(HAS_SET_WORKSPACE, ""):
         plain.pop(WORKSPACE, None)
@@ -105,6 +108,7 @@ class WorkerProcess(SubprocessHandler):
             raise
 
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
+        """Adopt the understudy's copy if there is one; otherwise fork from the fork server, or start a new process."""
         stdout = 1 if self._stdout is None else self._stdout.fileno()
         stderr = 2 if self._stderr is None else self._stderr.fileno()
         if self._copy_connection is not None:
@@ -127,23 +131,26 @@ class WorkerProcess(SubprocessHandler):
 
     @property
     def exit_code(self) -> int | None:
-        """As of the last `poll`, `wait` or `kill`; None while it runs."""
+        """The exit code as of the last `poll`, `wait` or `kill`; None while the process runs."""
         return self.proc.returncode
 
     @property
     def has_trained(self) -> bool:
-        """Whether it has committed the job's second step, or a later one."""
+        """Whether the worker has committed the job's second step, or a later one."""
         return bool(self.mailbox.newest(Topic.TRAINED))
 
     def poll(self) -> int | None:
-        """The exit code, None while it runs; once it has ended, also kills the processes that it has started."""
+        """Return the exit code, or None while the process runs.
+
+        Once it has ended, this also kills the processes that it has started.
+        """
         self.marks.record()
         if self.exit_code is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
             self.kill()
         return self.exit_code
 
     def wait(self, deadline: Deadline) -> int | None:
-        """Like `poll`, once the process has ended or the deadline has passed."""
+        """Wait until the process has ended or the deadline has passed, and return what `poll` returns."""
         if self.exit_code is None:
             wait_for_end(self.pid, deadline)
         return self.poll()

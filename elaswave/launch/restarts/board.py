@@ -42,7 +42,7 @@ class Board:
         os.close(self._descriptor)
 
     def reset(self, record: ResumeRecord) -> None:
-        """In the agent, before it starts processes."""
+        """Clear the board, and write the record for the next start. The agent calls this before it starts processes."""
         os.ftruncate(self._descriptor, 0)
         self._write(_START_PAGE, json.dumps(to_json(record)).encode())
 
@@ -53,19 +53,19 @@ class Board:
         self._write(_RECORD_PAGE, json.dumps(to_json(record)).encode())
 
     def record(self) -> ResumeRecord | None:
-        """None until rank 0 has posted one, and on other nodes."""
+        """Return the record that rank 0 has posted last; None until it has posted one, and on other nodes."""
         return self._read_record(_RECORD_PAGE)
 
     def post_steps(self, count: int, t: float) -> None:
         self._write(_STEPS_PAGE, _STEPS.pack(count, t))
 
     def steps(self) -> tuple[int, float]:
-        """How many steps the node's first process has taken, and the wall time of the last."""
+        """Return how many steps the node's first process has taken, and the wall time of the last one."""
         content = self._read(_STEPS_PAGE)
         return _STEPS.unpack(content) if content else (0, 0.0)
 
     def post_saves(self, local_rank: int, saves: Sequence[Save]) -> None:
-        """Those that a process is busy with, as many as fit."""
+        """Publish the saves that a process is busy with, as many as fit into its page."""
         while _HEADER.size + len(content := json.dumps(saves).encode()) > PAGE_BYTES:
             saves = saves[:-1]
         self._write(_FIRST_SAVES_PAGE + local_rank, content)

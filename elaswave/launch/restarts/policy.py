@@ -54,7 +54,10 @@ class RestartDecision:
 
 
 def decide(end: WorkerEnd, history: RestartHistory, max_restarts: int) -> RestartDecision:
-    """Decide about the end of one process; `max_restarts` is the limit of a rank during the life of its agent."""
+    """Decide whether a process that has ended is done, restarted or given up.
+
+    `max_restarts` is the limit of a rank during the life of its agent.
+    """
     if end.exit_code == 0:
         return RestartDecision(action=Action.DONE, history=history)
     if end.is_job_finished and end.failed_after_loop and end.has_joined:
@@ -106,10 +109,10 @@ def _backoff_s(failures: int) -> float:
 
 
 def error_kind_of(error: str) -> str:
-    """The error without its numbers, such as sample indices or addresses, by which equal errors are recognized."""
+    """Return an error without its numbers, such as sample indices or addresses, so that equal errors match."""
     return re.sub(r"0x[0-9a-f]+|\d+", "0", error)
 
 
 def shell_status(exit_code: int) -> int:
-    """The status that a shell would show: 128 plus the number of a signal."""
+    """Return the exit status that a shell would show: for a signal, 128 plus its number."""
     return exit_code if exit_code >= 0 else 128 - exit_code

@@ -18,7 +18,7 @@ WARM_UP_STEPS_MAX = 32  # steps with which a script may warm its kernels before 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fingerprint:
-    """Of an optimizer on rank 0."""
+    """What identifies the weights and the state of an optimizer on rank 0."""
 
     weights: str  # a digest of samples
     has_state: bool = False  # such as momentum; in a checkpoint: it was saved, too
@@ -44,7 +44,10 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeRecord:
-    """Rank 0 updates it while the script runs, and the agents carry it from one start to the next."""
+    """What is known of a script's steps and checkpoints, and of how its present start has begun.
+
+    Rank 0 updates it while the script runs, and the agents carry it from one start to the next.
+    """
 
     start: int = 1  # counts the starts of all processes
     revision: int = 0  # counts rank 0's updates in this start
@@ -60,7 +63,7 @@ class ResumeRecord:
 
     @property
     def order(self) -> tuple[int, int, int]:
-        """Of two records, the greater one knows more."""
+        """The sort key of records: the greater of two knows more."""
         return self.start, self.revision, self.reached_step
 
     @property
@@ -73,7 +76,7 @@ class ResumeRecord:
 
     @property
     def lost_steps(self) -> int | None:
-        """By the restart that this start is; None if that isn't known."""
+        """The number of steps that the restart before this start has lost; None if that isn't known."""
         is_known = self.verdict in (Verdict.RESUMED, Verdict.BEGAN_AGAIN)
         return max(0, self.reached_step - self.from_step) if is_known else None
 
@@ -83,12 +86,15 @@ class ResumeRecord:
         return min(WARM_UP_STEPS_MAX, self.steps_to_first_save - 1)
 
     def step_after(self, steps_taken: int) -> int:
-        """The step of the training, when a process of this start has taken so many."""
+        """Return the step of the training when a process of this start has taken `steps_taken` steps."""
         return self.from_step + max(0, steps_taken - self.warm_up_steps) if self.is_training else self.reached_step
 
 
 def judge(record: ResumeRecord, before_step: Fingerprint, steps_taken: int = 0) -> tuple[Verdict, int]:
-    """How a start has begun, and after which step; `steps_taken`: by this process, before that fingerprint."""
+    """Return how a start has begun, and after which step, by the fingerprint that it has before a step.
+
+    `steps_taken` counts the steps of this process before that fingerprint.
+    """
     # Distributed checkpoints create an optimizer's state by an empty step, which its counter includes.
     loaded_counter = before_step.counter if before_step.counter > steps_taken + 1 else 0
     if record.initial is None:
@@ -115,7 +121,10 @@ def _saves_state(record: ResumeRecord) -> bool:
 
 
 def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRecord:
-    """The record of a start that trains. Checkpoints of later steps belong to a training that was given up."""
+    """Return the record of a start that has begun to train.
+
+    Checkpoints of later steps are dropped: they belong to a training that was given up.
+    """
     if verdict is Verdict.RESUMED and record.unconfirmed is not None and record.unconfirmed.step == beginning.step:
         record = confirmed(record)
     return replace(
@@ -129,7 +138,10 @@ def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRec
 
 
 def confirmed(record: ResumeRecord) -> ResumeRecord:
-    """The save that had begun has ended."""
+    """Return the record after the save that had begun has ended, which makes that save a checkpoint.
+
+    A save of weights alone doesn't count if the script's checkpoints have the optimizer's state.
+    """
     saved = record.unconfirmed
     if saved is None or record.initial is None:
         return record
@@ -145,11 +157,15 @@ def confirmed(record: ResumeRecord) -> ResumeRecord:
 
 
 def stopped(record: ResumeRecord, steps_taken: int) -> ResumeRecord:
+    """Return the record with the step that this start has reached after `steps_taken` steps."""
     return replace(record, revision=record.revision + 1, reached_step=record.step_after(steps_taken))
 
 
 def with_steps_of_other_rank(stored: ResumeRecord, steps_taken: int) -> ResumeRecord:
-    """Rank 0's node stores a stopped record only when it changes, so a survivor has counted more steps since."""
+    """Return a stored record with the step that a surviving rank has reached.
+
+    Rank 0's node stores a stopped record only when it changes, so a survivor has counted more steps since.
+    """
     return replace(stored, reached_step=max(stored.reached_step, stored.step_after(steps_taken)))
 
 
@@ -165,14 +181,14 @@ def split_arguments(text: str, source: str = RESUME_ARGS) -> list[str]:
 
 
 def arguments_for(record: ResumeRecord, text: str) -> list[str]:
-    """What to add to the script's arguments; `text` is the value of `--resume-args`."""
+    """Return the arguments to add to the script's own, once it has a checkpoint; `text` is `--resume-args`."""
     if not record.checkpoints:
         return []
     return [word.replace("{step}", str(record.checkpoint_step)) for word in split_arguments(text)]
 
 
 def describe_plan(resume_args: str, *, is_checked: bool) -> str:
-    """What a failure will do, for the line at the start."""
+    """Return the text that tells the user at the start what a failure will do."""
     if resume_args:
         return f"if one fails, all restart, with {resume_args} once it has saved a checkpoint"
     unchecked = "" if is_checked else ", which is not checked"

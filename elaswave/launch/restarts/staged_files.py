@@ -19,7 +19,10 @@ INODE = "inode"  # in the staging folder: a hard link to the file that is being 
 
 
 def target_of(path: str) -> Path | None:
-    """The file that a write to `path` creates or replaces; None if it must be written directly, or can't be written."""
+    """Return the file that a write to `path` creates or replaces.
+
+    Return None if the path must be written directly, or can't be written.
+    """
     try:
         target = Path(os.path.realpath(path))
         if not os.path.exists(path):
@@ -31,7 +34,7 @@ def target_of(path: str) -> Path | None:
 
 
 def hidden_beside(target: Path, key: str, suffix: str) -> Path:
-    """A name that matches no pattern of the script, and is the same for the same `key`."""
+    """Return a hidden path beside `target` that matches no pattern of the script, the same for the same `key`."""
     digest = hashlib.sha256(os.fsencode(f"{target.name}/{key}")).hexdigest()[:12]
     return target.with_name(f".elaswave-{digest}.{suffix}")
 
@@ -42,7 +45,10 @@ class StagedFile:
     folder: Path
 
     def prepare(self, name: str) -> Path:
-        """The path to write to, with the stem of `name`, which `torch.save` puts into the file; raises OSError."""
+        """Create the staging folder, and return the path to write to; raises OSError.
+
+        The path has the stem of `name`, which `torch.save` puts into the file.
+        """
         self.clean_up()  # after a writer that was lost with its node
         self.folder.mkdir(mode=0o700)
         stem = name.rpartition(".")[0] if "." in name else name
@@ -52,7 +58,10 @@ class StagedFile:
         return staged
 
     def publish(self, staged: Path, keep_old: Callable[[Path, bool], None] | None = None) -> None:
-        """`keep_old` gets the file that is about to be replaced, and whether its inode will be overwritten."""
+        """Put the complete `staged` file in the place of the target.
+
+        `keep_old` gets the file that is about to be replaced, and whether its inode will be overwritten.
+        """
         try:
             old = self.target.stat()
         except FileNotFoundError:
@@ -91,7 +100,7 @@ class StagedFile:
 
 
 def _copy_attributes(source: Path, status: os.stat_result, destination: Path) -> bool:
-    """Owner, mode and extended attributes, such as access lists; false if the new file can't have them."""
+    """Copy a file's owner, mode and extended attributes, such as access lists; return whether that has worked."""
     try:
         present = destination.stat()
         if present.st_mode != status.st_mode:
@@ -110,7 +119,7 @@ def _copy_attributes(source: Path, status: os.stat_result, destination: Path) ->
 
 
 def _extended_attributes(path: Path) -> dict[str, bytes]:
-    """Without those in which a file system such as Lustre describes the inode itself."""
+    """Return a file's extended attributes, without those in which Lustre and the like describe the inode itself."""
     try:
         names = os.listxattr(path)
     except OSError:
@@ -119,7 +128,10 @@ def _extended_attributes(path: Path) -> dict[str, bytes]:
 
 
 def _is_open(status: os.stat_result) -> bool:
-    """Whether this process has the file open, as with `NamedTemporaryFile`, and may read the new content that way."""
+    """Return whether this process has the file open, as with `NamedTemporaryFile`.
+
+    It may then read the new content that way.
+    """
     for descriptor in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):
             if os.path.samestat(os.fstat(int(descriptor)), status):

@@ -32,7 +32,7 @@ def link_of(descriptor: int) -> str:
 
 
 def open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
-    """All open descriptors but the standard streams."""
+    """Yield each open descriptor but the standard streams, with the status of its file."""
     for descriptor in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:
         try:
             yield descriptor, os.fstat(descriptor)
@@ -51,7 +51,7 @@ def _flags(descriptor: int) -> int:
 
 
 def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
-    """Paths of the real files that are open for writing only, as logs are, by descriptor."""
+    """Return the paths of the real files that are open for writing only, as logs are, by descriptor."""
     paths = dict[int, str]()
     for descriptor, status in open_descriptors():
         if stat.S_ISREG(status.st_mode) and status.st_nlink and _flags(descriptor) & os.O_ACCMODE == os.O_WRONLY:
@@ -85,7 +85,7 @@ def _python_files(descriptors: Collection[int]) -> list[Any]:
 
 
 def divert_open_logs(left_alone: Collection[int]) -> None:
-    """Give stand-ins to the files that are open already."""
+    """Redirect the files that are open for writing only to stand-ins, except the descriptors in `left_alone`."""
     paths = _open_logs(lambda descriptor, _: descriptor in left_alone)
     _flush(paths)
     for descriptor, path in paths.items():
@@ -121,7 +121,7 @@ class _OpenStandIn:
         return any("POSIX" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() for descriptor in self.descriptors)
 
     def fits_real_file(self) -> bool:
-        """Whether all that its writer remembers of the stand-in, such as an index, holds for the real file."""
+        """Return whether all that the writer remembers of the stand-in, such as an index, holds for the real file."""
         if any(mapping.protection & mmap.PROT_WRITE for mapping in self.mappings):
             return not os.path.exists(self.content) or os.path.getsize(self.content) == self.path.stat().st_size
         header = _header(self.content)
@@ -195,7 +195,7 @@ def _header(path: str | Path) -> bytes:
 
 
 def _reopen(descriptor: int, path: Path, position: int | None) -> None:
-    """Without a position, at the end."""
+    """Point a descriptor to the file at `path`, at a position, or without one at the file's end."""
     real = os.open(path, _flags(descriptor) | os.O_CREAT, 0o666)
     os.lseek(real, position or 0, os.SEEK_END if position is None else os.SEEK_SET)
     replace_descriptor(descriptor, real)
@@ -218,7 +218,10 @@ def _new_name(path: Path, renamed: dict[Path, Path]) -> Path:
 
 
 def move_to_ends() -> None:
-    """This worker becomes the main one: let it write behind the lines of the lost one, in logs that all have opened."""
+    """Seek to the end of the open logs, as this worker becomes the main one.
+
+    In logs that all workers have opened, it then writes behind the lines of the failed main worker.
+    """
 
     def is_at_end(descriptor: int, _: str) -> bool:
         appends = _flags(descriptor) & os.O_APPEND

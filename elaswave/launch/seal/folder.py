@@ -28,13 +28,13 @@ SHARING_ATTEMPTS = 5
 
 
 def original_of(path: str) -> Path | None:
-    """The path that a stand-in stands for; None for any other path."""
+    """Return the real path that a stand-in stands for; None for any other path."""
     match = STAND_IN.search(path)
     return None if match is None else Path(match[1])
 
 
 def compiler_caches(environ: Mapping[str, str]) -> list[str]:
-    """Folders in which Triton, Inductor, torch's extensions and CUDA keep what they have compiled, and the Hub's cache.
+    """Return the cache folders of Triton, Inductor, torch's extensions, CUDA and the Hugging Face Hub.
 
     transformers downloads kernels at the first `model.train()`, and takes others without a word if that fails.
     """
@@ -60,7 +60,7 @@ def compiler_caches(environ: Mapping[str, str]) -> list[str]:
 
 
 def _temporary_folder() -> str:
-    """That of `tempfile`, which must not remember it: the script may yet set TMPDIR."""
+    """Return the temporary folder of `tempfile`, without letting that remember it: the script may yet set TMPDIR."""
     chosen = tempfile.tempdir
     try:
         return os.path.realpath(tempfile.gettempdir())
@@ -70,7 +70,10 @@ def _temporary_folder() -> str:
 
 @cache
 def _name_prefix() -> str:
-    """Names this kernel: hosts may share the temporary folder without seeing each other's locks."""
+    """Return the prefix of the sandbox folders' names, which identifies the running kernel.
+
+    Hosts may share the temporary folder without seeing each other's locks.
+    """
     try:
         return f"{PREFIX}{Path('/proc/sys/kernel/random/boot_id').read_text()[:8]}-"
     except OSError:
@@ -91,7 +94,7 @@ def remove_abandoned_folders() -> None:
 
 
 def shared_folder(name: str) -> Path:
-    """A temporary folder of all processes that ask for this name, which is removed when they have ended.
+    """Return a temporary folder that all processes with this `name` share, and that is removed when they have ended.
 
     Call it outside of the sandbox; raises OSError.
     """
@@ -134,7 +137,7 @@ class SandboxFolder:
 
     @classmethod
     def after_exec(cls, inherited: str) -> Self | None:
-        """The folder that this very process has made, and not a parent of it."""
+        """Return the inherited folder if this very process has made it before an exec; None if a parent has."""
         return cls(Path(inherited), None) if inherited.endswith(f"-{os.getpid()}") else None
 
     def _list_writable(self, job_paths: Sequence[str]) -> None:
@@ -151,6 +154,7 @@ class SandboxFolder:
         return str(link)
 
     def begin_replay(self, job_paths: Sequence[str], *, may_create: bool) -> None:
+        """Note when the replay begins, and set whether the process may still create real files."""
         with outside_of_sandbox():
             shutil.rmtree(self.path / "created", ignore_errors=True)
             if may_create:
@@ -186,13 +190,16 @@ class SandboxFolder:
             yield from [path] if path.is_file() else _files_in(path)
 
     def temporary_file_of_replay(self) -> Path | None:
-        """One that is still there. It is this process's own, so nobody can compare it with that of another worker."""
+        """Return a temporary file that the replay has written and that is still there, or None.
+
+        It is this process's own, so nobody can compare it with that of another worker.
+        """
         with contextlib.suppress(OSError):
             return next((path for _, _, path in self._written_in_replay(self.temporary_files(), 1)), None)
         return None
 
     def remove_temporary_files(self) -> None:
-        """Their processes were killed."""
+        """Remove the temporary files of the sandbox's processes, which were killed and could not do so."""
         for path in [mark.readlink() for mark in (self.path / "private").iterdir()]:
             shutil.rmtree(path, ignore_errors=True)
             with contextlib.suppress(OSError):
@@ -205,7 +212,7 @@ class SandboxFolder:
             self._lock = None
 
     def remove(self) -> None:
-        """This frees the programs that were started in the sandbox."""
+        """Remove the folder, which ends the sandbox for the programs that were started in it."""
         with contextlib.suppress(OSError):
             shutil.rmtree(self.path.rename(f"{self.path}-ended"), ignore_errors=True)
         self.release()
@@ -217,7 +224,10 @@ def _files_in(folder: Path) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def outside_of_sandbox() -> Iterator[None]:
-    """For this thread only. The sandbox protects its own folder, as from `rm -r /tmp/*`."""
+    """Exempt this thread, and no other, from the write sandbox in this context.
+
+    That is needed to change the sandbox's own folder, which it protects, as from `rm -r /tmp/*`.
+    """
     compiled = library.load(library.SEAL)
     if compiled is None or WHOLE_JOB_VARIABLE in os.environ:  # there is no sandbox, or no way out
         yield

@@ -46,7 +46,7 @@ SEES_PRESENT = (
 
 
 class FileHistory:
-    """This process's part; it does nothing until `watch`."""
+    """This process's part of the job's file history; it does nothing until `watch` is called."""
 
     def __init__(self) -> None:
         self._folder: Path | None = None
@@ -60,7 +60,10 @@ class FileHistory:
         return self._folder is not None
 
     def watch(self, run_folder: Path, job_paths: Sequence[str]) -> None:
-        """Begin before the script's first line. `job_paths`: beginnings of the paths that elaswave itself writes."""
+        """Turn the file history on; call this before the script's first line.
+
+        `job_paths` are the beginnings of the paths that elaswave itself writes.
+        """
         if self.is_on or library.load(library.FILE_HISTORY) is None:
             return
         FILE_HISTORY.check()
@@ -96,7 +99,7 @@ class FileHistory:
         background.write((FOLDER, index), partial(_publish, self._folder / str(index) / "read", reads), retries=True)
 
     def end_training(self) -> None:
-        """What follows may be the setup of another one."""
+        """Note that a training has ended: what follows may be the setup of another one."""
         self._is_in_setup = True
         self._apply()
 
@@ -119,6 +122,7 @@ class FileHistory:
             shutil.rmtree(self._folder / str(index), ignore_errors=True)
 
     def _apply(self) -> None:
+        """Pass the present state on to the compiled library, and by a variable to child programs."""
         if self._folder is None or (compiled := library.load(library.FILE_HISTORY)) is None:
             return
         sees_past = process.is_sealed() and self._has_past

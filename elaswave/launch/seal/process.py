@@ -58,7 +58,7 @@ _real_streams: dict[int, int] = {}  # descriptors of the real standard streams, 
 
 
 def is_available() -> bool:
-    """Whether the sandbox's library was compiled; this doesn't load it."""
+    """Return whether the sandbox's library was compiled; this doesn't load it."""
     return library.path(library.SEAL) is not None
 
 
@@ -67,7 +67,7 @@ def is_sealed() -> bool:
 
 
 def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: float = 0.0) -> None:
-    """From now on this process and its children change no file that exists. They may create what is missing.
+    """Enter the write sandbox: this process and its children change no existing file, but may create missing ones.
 
     Args:
         job_paths: beginnings of the paths that elaswave itself writes.
@@ -92,10 +92,10 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
 
 
 def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
-    """The script repeats steps from here on: it creates no files either, and open ones stay as they are.
+    """Tighten the write sandbox for repeated steps: the script creates no files either, and open ones stay as they are.
 
-    It would write untrained weights under names that the others have removed since. Call this before each step.
-    `may_create`: the main worker's setup is not over yet.
+    The script would write untrained weights under names that the others have removed since. Call this before each step.
+    With `may_create` it may still create files, as the main worker's setup is not over yet.
     """
     global _may_create_in_replay
     if not _is_sealed:
@@ -110,7 +110,7 @@ def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
 
 
 def end() -> None:
-    """This process takes part from now on."""
+    """Leave the write sandbox, as this process takes part: open files become the real ones, and output is shown."""
     global _is_sealed
     if not _is_sealed:
         return
@@ -132,7 +132,10 @@ def end() -> None:
 
 @contextlib.contextmanager
 def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
-    """Yields variables with which programs share a sandbox, and create no file. They must end within this context."""
+    """Yield the variables with which programs share one sandbox, and create no file.
+
+    The programs must end within this context.
+    """
     if library.load(library.SEAL) is None:
         raise LaunchError(UNAVAILABLE)
     folder = SandboxFolder.create(job_paths, may_create=False)
@@ -145,7 +148,7 @@ def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
 
 
 def has_temporary_files() -> bool:
-    """Whether this process has made temporary files, which it may change or remove under a fork of itself."""
+    """Return whether this process has made temporary files, which it may change or remove under a fork of itself."""
     return _folder is not None and any(_folder.temporary_files())
 
 
@@ -170,6 +173,7 @@ def _compiled() -> Any:
 
 
 def watch_safetensors() -> None:
+    """Route the files that safetensors writes through the sandbox and the file history, once it is imported."""
     global _is_safetensors_watched
     if not _is_safetensors_watched:
         _is_safetensors_watched = True
@@ -213,7 +217,7 @@ def _show_error(show: Callable[..., object], *error: object) -> None:
 
 
 def show_output() -> None:
-    """Print again, also in a sealed process, such as the error that ends it."""
+    """Restore the standard streams, also within the write sandbox, as for the error that ends the process."""
     _flush_streams()
     terminal.real_stderr = None
     while _real_streams:
@@ -221,7 +225,10 @@ def show_output() -> None:
 
 
 def begin_copy(stdout: int, stderr: int) -> None:
-    """In the fork of a sealed process: own none of its files, and print to these descriptors once output is shown."""
+    """Give the fork of a sandboxed process a sandbox of its own, so that it owns none of that process's files.
+
+    The fork prints to `stdout` and `stderr` once its output is shown.
+    """
     if _folder is not None:
         _folder.release()
         _use_folder(SandboxFolder.create(_job_paths, may_create=False))

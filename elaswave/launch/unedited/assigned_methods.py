@@ -28,7 +28,10 @@ class Override:
         self._offered = self._offer()
 
     def _offer(self) -> Method:
-        """Set what libraries find in the elastic class."""
+        """Set and return the method that libraries find in the elastic class.
+
+        It calls the elastic method, or the replaced plain one if an assigned method is the caller.
+        """
         replaced = getattr(self._plain, self.name)
 
         @wraps(self._method)
@@ -40,6 +43,10 @@ class Override:
         return offered
 
     def move_assigned(self) -> bool:
+        """Move a method that a library has assigned to the elastic class to the plain class.
+
+        Return whether there was such a method.
+        """
         assigned = getattr(self._elastic, self.name)
         if assigned is self._offered:
             return False
@@ -61,12 +68,15 @@ _overrides = list[Override]()
 
 
 def watch_assignments(plain: type, elastic: type) -> None:
-    """From now on, for the methods that `elastic` inherits from other bases than `plain`."""
+    """Begin to watch for assignments to the methods that `elastic` inherits from other bases than `plain`."""
     for name, method in inspect.getmembers_static(plain, inspect.isfunction):
         if name not in (*ENTRIES, *vars(elastic)) and getattr(elastic, name) is not method:
             _overrides.append(Override(plain, elastic, name))
 
 
 def move_assigned_methods() -> list[str]:
-    """Call it before an elastic class is used; returns their names."""
+    """Move the methods that libraries have assigned to elastic classes to the plain ones, and return their names.
+
+    Call this before an elastic class is used.
+    """
     return [override.name for override in _overrides if override.move_assigned()]

@@ -53,7 +53,7 @@ _is_undecided = False
 
 
 def watch() -> None:
-    """Call this before the script's first line."""
+    """Begin to watch for the script's first use of a framework's entry class; call this before its first line."""
     global _is_undecided
     if is_worker():
         _is_undecided = True
@@ -61,7 +61,7 @@ def watch() -> None:
 
 
 def note_joined() -> None:
-    """The script has joined a job; from now on the frameworks' classes stay as they are."""
+    """Stop watching, as the script has joined a job: the frameworks' classes stay as they are."""
     global _is_undecided
     _is_undecided = False
     _stop_watching()
@@ -75,6 +75,10 @@ def _watch_module(name: str) -> None:
 
 
 def _watch(entry: Entry) -> None:
+    """Wrap the first method of an entry class, so that its first use installs the elastic classes.
+
+    The new object then becomes elastic, too.
+    """
     FIRST_USE.check()
     plain = getattr(sys.modules[entry.module], entry.name)
     plain_method = getattr(plain, entry.method)

@@ -146,7 +146,7 @@ def make_elastic_on_import(*modules: str) -> None:
 
 
 def _import_adapter(adapter: Adapter) -> Any:
-    """Raises ConfigError if the installed releases don't fit."""
+    """Import and return the module of an adapter; raise ConfigError if the installed releases don't fit."""
     internals.TORCH_INTERNALS.check()
     if adapter.distribution:
         choose(adapter.distribution)
@@ -163,7 +163,10 @@ def _watch_loading(_: str) -> None:
 
 
 def _install_integration(name: str) -> None:
-    """Libraries import the standalone Lightning in scripts that use the other one, so only its use decides."""
+    """Install the elastic classes in a framework that has been imported; in the standalone Lightning, at its first use.
+
+    Libraries import the standalone Lightning in scripts that use the other one, so only its use decides.
+    """
     if name in ADAPTERS and ADAPTERS[name].distribution == STANDALONE:
         for kind, method in _entries_of(name):
             _install_at_call(name, kind, method)
@@ -178,6 +181,7 @@ def _entries_of(name: str) -> Iterator[tuple[Any, str]]:
 
 
 def _install_at_call(name: str, kind: Any, method: str) -> None:
+    """Wrap a method of a framework's class, so that its first call installs the elastic classes."""
     plain = getattr(kind, method)
 
     @wraps(plain)
@@ -195,7 +199,10 @@ def _install_at_call(name: str, kind: Any, method: str) -> None:
 
 
 def _install_now(name: str) -> None:
-    """A script may import a framework that it never trains with, so only the use of one that doesn't fit is refused."""
+    """Install the elastic classes in a framework; if its release doesn't fit, make its entry methods raise the error.
+
+    A script may import a framework that it never trains with, so only the use is refused.
+    """
     try:
         _replace_classes(name)
     except ConfigError as error:
@@ -229,18 +236,24 @@ def _replace_classes(name: str) -> None:
 
 
 def _name_of_script() -> str:
-    """While Python imports the packages of a module that it runs, `sys.argv` has `-m` in place of that module."""
+    """Return the name of the script's file, or of the module that runs.
+
+    While Python imports the packages of a module that it runs, `sys.argv` has `-m` in place of that module.
+    """
     is_importing = sys.argv[0] == "-m"
     return sys.orig_argv[-len(sys.argv)].removeprefix("-m") if is_importing else os.path.basename(sys.argv[0])
 
 
 def _plain_class(kind: type) -> type:
-    """The framework's own class of that name."""
+    """Return the framework's own class: the base of `kind` that has the same name, or else `kind` itself."""
     return next(base for base in reversed(kind.__mro__) if base.__name__ == kind.__name__)
 
 
 def _install_own_loop(name: str) -> None:
-    """Such a loop changes much from release to release, so any other keeps its processes."""
+    """Make a framework with a training loop of its own elastic, if its release is a tested one.
+
+    Such a loop changes much from release to release, so with any other release the script keeps its processes.
+    """
     if name not in OWN_LOOPS:
         return
     adapter = OWN_LOOPS[name]
@@ -269,7 +282,10 @@ def replace_class(plain: type, elastic: type) -> None:
 
 
 def _describe_as(plain: type, elastic: type) -> None:
-    """Libraries choose their arguments by a framework's signatures, and compile its methods anew in its module."""
+    """Give an elastic class the plain one's signatures and source, and its module the plain module's global names.
+
+    Libraries choose their arguments by a framework's signatures, and compile its methods anew in its module.
+    """
     namespace = vars(sys.modules[elastic.__module__])
     namespace.update(vars(sys.modules[plain.__module__]) | namespace)
     for name, method in inspect.getmembers_static(elastic, inspect.isfunction):
@@ -279,7 +295,7 @@ def _describe_as(plain: type, elastic: type) -> None:
 
 
 def _joint_signature(plain: Any, elastic: Any) -> inspect.Signature:
-    """The framework's parameters, and those that the elastic method adds behind them."""
+    """Return a signature with the framework's parameters, and behind them those that the elastic method adds."""
     parameters = {**inspect.signature(plain).parameters}
     kinds = {parameter.kind for parameter in parameters.values()} - {inspect.Parameter.KEYWORD_ONLY}
     for name, parameter in inspect.signature(elastic).parameters.items():
@@ -311,7 +327,10 @@ def _watch_groups(name: str) -> None:
 
 
 def _watch_deepspeed(name: str) -> None:
-    """DeepSpeed asks MPI for its rank if it finds no launcher, before it comes to torch; `name` is `DEEPSPEED_COMM`."""
+    """Make DeepSpeed's MPI discovery raise NotElastic if a framework has become elastic; `name` is `DEEPSPEED_COMM`.
+
+    DeepSpeed asks MPI for its rank if it finds no launcher, before it comes to torch.
+    """
     module: Any = sys.modules[name]
     plain_discovery = getattr(module, "mpi_discovery", None)
     if plain_discovery is None:
@@ -326,14 +345,17 @@ def _watch_deepspeed(name: str) -> None:
 
 
 def _refuse_group_if_elastic() -> None:
-    """A framework that has become elastic creates no process group, and has hidden what one is created from."""
+    """Raise NotElastic for a process group if a framework has become elastic.
+
+    Such a framework creates no process group, and has hidden the variables that one is created from.
+    """
     launched: Any = sys.modules.get(LAUNCHED)
     if launched is not None and launched.is_launcher_hidden():
         raise NotElastic("the default process group", _call_into_torch(), *launched.OWN_GROUP_REFUSAL)
 
 
 def _call_into_torch() -> str:
-    """The outermost function of torch that is running for the present call, and where that was called."""
+    """Return the name of the outermost function of torch in the present call, and where that was called."""
     function = "a call"
     for frame, line in traceback.walk_stack(sys._getframe()):
         module = frame.f_globals.get("__name__", "")
@@ -347,7 +369,10 @@ def _call_into_torch() -> str:
 
 
 def _exit_if_ranks_are_pending() -> None:
-    """If the nodes have yet to agree on ranks, end: the agent sees the mark, and starts all processes with ranks."""
+    """End this process if the nodes have yet to agree on ranks.
+
+    The agent sees the mark, and starts all processes with ranks.
+    """
     if os.environ.get(RANKS_PENDING) != "1":
         return
     if marks.note_group():
@@ -357,6 +382,10 @@ def _exit_if_ranks_are_pending() -> None:
 
 
 def _before_process_group() -> None:
+    """Tell the agent and the user that the script creates a process group, and begin to count its collectives.
+
+    A spare exits here, and so does a process whose rank is not agreed yet.
+    """
     if is_spare():  # it has the rank of another process, and such a script has no use for it
         os._exit(0)
     _exit_if_ranks_are_pending()

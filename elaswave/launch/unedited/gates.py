@@ -17,6 +17,7 @@ POLL_S = 0.005
 
 
 def close_gate(run_folder: Path, step: int, name: str) -> Path:
+    """Create a gate at which a script waits before `step`, and return its path; removing the file opens the gate."""
     gate = run_folder / FOLDER / f"{step}-{name}"
     with contextlib.suppress(OSError):
         gate.parent.mkdir(parents=True, exist_ok=True)
@@ -25,7 +26,7 @@ def close_gate(run_folder: Path, step: int, name: str) -> Path:
 
 
 class Gates:
-    """Those that were closed when this process began."""
+    """The gates that were closed when this process began."""
 
     def __init__(self, run_folder: Path | None) -> None:
         self._by_step: dict[int, list[Path]] = {}
@@ -35,6 +36,7 @@ class Gates:
                 self._by_step.setdefault(int(gate.name.partition("-")[0]), []).append(gate)
 
     def wait_at(self, step: int) -> None:
+        """Wait until the gates of a step are open, for at most `WAIT_S`."""
         if gates := self._by_step.pop(step, None):
             deadline = Deadline(WAIT_S)
             while any(map(os.path.exists, gates)) and not deadline.passed():

@@ -32,6 +32,7 @@ class Mark(StrEnum):
 
 
 def create() -> None:
+    """Mark this worker's script as unedited, and tell the agent that it keeps its processes so far."""
     this_worker.is_unedited = True
     caught_refusals.watch()
     if mailbox.post(Topic.MARK, Mark.PLAIN):
@@ -39,12 +40,12 @@ def create() -> None:
 
 
 def is_plain() -> bool:
-    """Whether this worker's script has used nothing elastic so far."""
+    """Return whether this worker's script has used nothing elastic so far."""
     return OWN_MARK in os.environ and this_worker.epoch < 0
 
 
 def note_group() -> bool:
-    """The script creates a process group; false if that could not be noted."""
+    """Tell the agent that the script creates a process group; return whether that could be noted."""
     return OWN_MARK in os.environ and mailbox.post(Topic.MARK, Mark.GROUP)
 
 
@@ -57,7 +58,7 @@ def note_elastic() -> None:
 
 
 class Marks:
-    """Those of one worker."""
+    """The marks that one worker has posted, as its agent reads them."""
 
     def __init__(self, worker_id: str, worker_mailbox: Mailbox) -> None:
         self._worker_id = worker_id
@@ -74,7 +75,7 @@ class Marks:
 
     @property
     def keeps_processes(self) -> bool:
-        """Whether its script has begun, and uses nothing elastic so far."""
+        """Whether the worker's script has begun, and uses nothing elastic so far."""
         posted = self._posted
         return bool(posted) and Mark.ELASTIC not in posted
 
@@ -84,7 +85,7 @@ class Marks:
         return Mark.GROUP in posted and Mark.ELASTIC not in posted
 
     def record(self) -> None:
-        """Bring the run folder up to date, as soon as it can be written."""
+        """Write the worker's new marks to the run folder, as soon as that can be written."""
         posted = self._posted
         if posted == self._recorded or (folder := run_folder.current_run_folder()) is None:
             return
@@ -109,14 +110,14 @@ def any_keeps_processes(folder: Path) -> bool:
 
 
 def have_run_alone(folder: Path) -> bool:
-    """Whether processes have run without a job, and without a process group."""
+    """Return whether the processes of a run have run without a job, and without a process group."""
     marks = list((folder / FOLDER).glob("*"))
     is_plain_run = bool(marks) and not run_folder.has_begun(folder)
     return is_plain_run and not any(mark.suffix == ELASTIC or mark.read_text() for mark in marks)
 
 
 def describe_end(folder: Path) -> str:
-    """What the user should know at the end of a run in which no worker has joined a job; empty if that is an error."""
+    """Return the last line for a run in which no worker has joined a job; empty if that is an error."""
     marks = list((folder / FOLDER).glob("*"))
     if any(mark.read_text() for mark in marks):
         return "finished"

@@ -42,7 +42,7 @@ _ask_for_main: Callable[[], object] | None = None
 
 
 def install() -> None:
-    """Call this before the script's first line."""
+    """Make `os.environ` show the rank variables to the script's own code; call this before its first line."""
     if elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT:
         return
     RANK_VARIABLES.check()
@@ -51,7 +51,10 @@ def install() -> None:
 
 
 def follow_reads(ask_for_main: Callable[[], object]) -> None:
-    """The script has turned out to be elastic. One that keeps its processes needs no successor."""
+    """Call `ask_for_main` whenever the script reads its rank in its setup, and at once if it has done so.
+
+    Call this when the script has turned out to be elastic: one that keeps its processes needs no successor.
+    """
     global _ask_for_main
     _ask_for_main = ask_for_main
     if _has_read_rank:
@@ -59,6 +62,8 @@ def follow_reads(ask_for_main: Callable[[], object]) -> None:
 
 
 def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
+    """Return a `__getitem__` for `os.environ` that answers the script's own code with the hidden rank variables."""
+
     def read_for_script(environment: Any, name: str) -> str:
         if name not in SHOWN or not _is_of_script(sys._getframe(1)):
             return read(environment, name)
@@ -84,7 +89,7 @@ def _note_rank_is_read() -> None:
 
 
 def _is_of_script(frame: FrameType) -> bool:
-    """That includes the installed package whose module was started with `-m`."""
+    """Return whether a frame runs the script's own code, which includes a package that was started with `-m`."""
     frame = behind_relays(frame, lambda relay: relay.f_code.co_qualname in LOOKUPS)
     module = frame.f_globals.get("__name__", "")
     package = module.partition(".")[0]

@@ -49,7 +49,10 @@ _own_seed: int | None = None
 
 
 def install() -> None:
-    """Call this before the script's first line. The generators of devices stay as they are."""
+    """Seed the global generators of Python, NumPy and torch with the run's common seed, or else with a drawn one.
+
+    Call this before the script's first line. The generators of devices stay as they are.
+    """
     global _own_seed
     START_SEED.check()
     _own_seed = common_seed() or DRAWN | secrets.randbits(62)
@@ -67,6 +70,7 @@ def _seed_torch(seed: int, module: str) -> None:
 
 
 def common_seed() -> int | None:
+    """Return the seed that all workers of the run must begin with; None unless one was agreed on."""
     folder = arrival.first_folder()
     text = "" if folder is None else outages.attempt((folder / COMMON_SEED_FILE).read_text, "")
     return int(text) if text.isdecimal() else None
@@ -74,12 +78,19 @@ def common_seed() -> int | None:
 
 @cache
 def marks() -> dict[str, int]:
-    """For a checkpoint, once all workers have joined; empty unless the data depend on the seed."""
+    """Return the entry that names the seed in a checkpoint; empty unless the data depend on the seed.
+
+    Call this once all workers have joined.
+    """
     return {KEY: _own_seed} if _own_seed is not None and _own_seed == common_seed() else {}
 
 
 def compare_data(identity: str) -> None:
-    """Before this worker joins the job. It waits for nobody; if the folder isn't shared, the job compares the data."""
+    """Begin again with the first worker's seed if this worker's training data differ from that one's.
+
+    Call this before the worker joins the job. It waits for nobody; if the folder isn't shared, the job compares the
+    data.
+    """
     folder = arrival.first_folder()
     if _own_seed is None or folder is None:
         return
@@ -97,13 +108,16 @@ def compare_data(identity: str) -> None:
 
 
 def follow(saved: Mapping[str, Any]) -> None:
-    """The run resumes from a checkpoint with these marks, and this worker has not joined the job."""
+    """Begin again with the seed that a checkpoint's marks name, if this process has another one.
+
+    Call this when the run resumes from that checkpoint, before this worker has joined the job.
+    """
     if _own_seed is not None and saved.get(KEY, _own_seed) != _own_seed and common_seed() in (None, saved[KEY]):
         _begin_again(saved[KEY], OF_RUN)
 
 
 def _begin_again(seed: int, why: str) -> None:
-    """Returns if the next process would not find the seed."""
+    """Publish the common seed and exit, to be started again; return if the next process would not find the seed."""
     folder = arrival.first_folder()
     if folder is None:
         return
@@ -116,7 +130,7 @@ def _begin_again(seed: int, why: str) -> None:
 
 
 def _end_process() -> NoReturn:
-    """Without the script's handlers, which might save an untrained model."""
+    """Exit at once, without the script's handlers, which might save an untrained model."""
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(EXIT_GOES_BACK)

@@ -1,4 +1,4 @@
-"""How a worker's process comes into its job: with the first ones, or later, and then sealed."""
+"""How a worker's process comes into its job: with the initial workers, or later, and then in the write sandbox."""
 
 import os
 import time
@@ -27,39 +27,51 @@ def is_spare() -> bool:
 
 
 def initial_workers() -> int:
-    """Workers that the job starts with; this sets the size of a step, which never changes."""
+    """Return how many workers the job starts with; this sets the size of a step, which never changes."""
     return int(os.environ.get(WORKERS) or hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
 def launched_workers() -> int:
-    """In a worker whose launcher is hidden. They are fewer than the script's ranks if it has asked for more."""
+    """Return how many workers the launcher has started; only for a worker whose launcher is hidden.
+
+    They are fewer than the script's ranks if it has asked for more.
+    """
     return int(hidden_variables.get("WORLD_SIZE", "0"))
 
 
 def has_one_node() -> bool:
-    """In a worker whose launcher is hidden."""
+    """Return whether the job is limited to one node; only for a worker whose launcher is hidden."""
     return RANKS_PENDING not in os.environ and hidden_variables.get("GROUP_WORLD_SIZE", "1") == "1"
 
 
 def first_folder() -> Path | None:
-    """The run folder of the script's first training."""
+    """Return the run folder of the script's first training; None without a run folder."""
     folder = current_run_folder()
     return None if folder is None else of_first_training(folder)
 
 
 def is_late() -> bool:
-    """Whether other workers run the script's code before this process, and have done or will do all that it does."""
+    """Return whether this process is a spare, or its job has begun.
+
+    Other workers then run the script's code before this process, and have done or will do all that it does.
+    """
     return is_spare() or has_begun(first_folder())
 
 
 def starts_as_main() -> bool:
-    """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
+    """Return whether this process is the main worker until it has joined its job.
+
+    A successor is; a spare or any other later worker is not.
+    """
     is_first_rank = os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0"
     return successor.is_successor() or (is_first_rank and not is_late())
 
 
 def seal_if_successor() -> None:
-    """Before it is told that it is the main worker: a supervisor or a shell script starts it without a seal."""
+    """Put a successor into the write sandbox before it is told that it is the main worker.
+
+    A supervisor or a shell script starts it outside of the sandbox. Any other process only turns the file history on.
+    """
     if successor.is_successor() and _arrived_pid != os.getpid():
         seal_if_late()
     else:
@@ -72,18 +84,23 @@ def _watch_files() -> None:
 
 
 def _starts_anew() -> bool:
+    """Return whether all processes of the script start together, so that none repeats what others have done."""
     return bool(os.environ.get(OWN_PROCESSES) or os.environ.get(ALL_RESTART))
 
 
 def job_paths() -> list[str]:
-    """Beginnings of the paths that elaswave writes, also in a sealed process."""
+    """Return the beginnings of the paths that elaswave writes, also from within the write sandbox."""
     error_file = os.environ.get(ERROR_FILE, os.devnull)
     paths = [first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
     return [str(path) for path in paths if path]
 
 
 def seal_if_late() -> None:
-    """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
+    """Put this process into the write sandbox if it comes late, and turn the file history on.
+
+    Call this before the script's first line. A script that keeps its own processes gets neither: it starts anew, as a
+    whole.
+    """
     global _arrived_pid
     _arrived_pid = os.getpid()
     successor.begin_setup(0)
@@ -94,21 +111,21 @@ def seal_if_late() -> None:
 
 
 def take_over() -> None:
-    """A spare has got a rank; before the first step, that makes it one of the first workers."""
+    """Leave the write sandbox if this spare has got its rank before the first step: it is then an initial worker."""
     if not has_begun(first_folder()) and not this_worker.is_replaying:
         seal.end()
 
 
 def _first_step_timeout_s() -> float:
-    """How long the first workers may take to come, to get ready, and to compute a step."""
+    """Return how long the initial workers may take to come, to get ready, and to compute a step."""
     settings = elasticity_of({}, os.environ)
     return settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s
 
 
 def wait_for_first_step() -> None:
-    """While sealed, let the first workers create what the script needs: they may not expect another process to do so.
+    """Wait in the write sandbox for the job's first step, so that the initial workers create what the script needs.
 
-    Ends this process if they take too long.
+    They may not expect another process to do so. Ends this process if they take too long.
     """
     folder = first_folder()
     if folder is None or has_begun(folder) or not seal.is_sealed():

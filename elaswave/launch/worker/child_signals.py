@@ -54,7 +54,7 @@ def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
 
 
 def worker_signal_log() -> SignalLog:
-    """What a process that this one starts must pass to `ignore_signals_shared_with`."""
+    """Return the signal log that a process which this one starts must pass to `ignore_signals_shared_with`."""
     return _worker_log
 
 
@@ -64,7 +64,10 @@ def _register_fork_handler() -> None:
 
 
 def ignore_signals_shared_with(worker_log: SignalLog) -> None:
-    """In a process of the script: ignore the signals that the worker gets, too; does nothing if it handles none."""
+    """Make this process of the script ignore the signals that the worker gets, too.
+
+    Does nothing if the worker handles none.
+    """
     global _worker_log
     if worker_log.numbers:
         signal.set_wakeup_fd(-1)
@@ -75,6 +78,7 @@ def ignore_signals_shared_with(worker_log: SignalLog) -> None:
 
 
 def _on_signal(number: int, frame: FrameType | None) -> None:
+    """Ignore a signal that the worker has got as well, but exit after `LINGER_S`; obey any other as by default."""
     for _ in range(round(SAME_SIGNAL_S / POLL_S)):
         if _has_reached_worker(number):
             _ignored_counts[number] = _ignored_counts.get(number, 0) + 1

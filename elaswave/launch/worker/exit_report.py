@@ -42,7 +42,7 @@ _EXIT_STATUSES = (
 
 
 def exit_status_of(error: BaseException) -> int | None:
-    """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
+    """Return the exit status of a worker that ends with `error`; None if the error doesn't decide about a restart."""
     if this_worker.is_replaying and isinstance(error, errors.ConfigError):
         return bootstrap.EXIT_DIFFERS  # the others have passed this place of the script
     return next((status for kind, status in _EXIT_STATUSES if isinstance(error, kind)), None)
@@ -68,7 +68,7 @@ class WorkerStatus:
 
     @property
     def has_earlier_work(self) -> bool:
-        """Whether its run had steps before this process began."""
+        """Whether the run had steps before this process began."""
         return self.has_joined_late or self.is_replaying or bool(self.has_resumed)
 
     @property
@@ -95,12 +95,12 @@ class ExitReport(WorkerStatus):
 
 
 def is_worker() -> bool:
-    """Whether this process is a worker, and not a child process of one."""
+    """Return whether this process is a worker, and not a child process of one."""
     return NODE_SOCKET in os.environ and bootstrap.is_worker_itself()
 
 
 def install() -> None:
-    """In a worker, report uncaught errors of the script to the agent; does nothing in any other process."""
+    """Make a worker report the script's uncaught errors to its agent; do nothing in any other process."""
     if is_worker() and getattr(sys.excepthook, "__module__", "") != __name__:
         sys.excepthook = _reporting_hook(sys.excepthook)
 
@@ -130,7 +130,10 @@ def _reporting_hook(
 
 
 def _blamed_on_sums(error: BaseException) -> BaseException:
-    """No check before the first step knows the activations, and the script may fit without the job's gradient sums."""
+    """Turn an unedited script's lack of device memory in its first steps into NotElastic; return other errors as is.
+
+    No check before the first step knows the activations, and the script may fit without the job's gradient sums.
+    """
     is_out_of_memory = isinstance(error, getattr(sys.modules.get("torch"), "OutOfMemoryError", ()))
     if not (is_out_of_memory and this_worker.is_unedited and this_worker.epoch >= 0 and this_worker.may_fall_back):
         return error
@@ -140,7 +143,10 @@ def _blamed_on_sums(error: BaseException) -> BaseException:
 
 
 def _blamed_on_collective(error: BaseException) -> BaseException:
-    """If the error is the script's own after all, it shows again when the script has fallen back."""
+    """Turn a script's error into NotElastic if a collective has returned a guess before; return others as they are.
+
+    If the error is the script's own after all, it shows again when the script has fallen back.
+    """
     call = this_worker.guessed_call
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
         return error
@@ -149,7 +155,7 @@ def _blamed_on_collective(error: BaseException) -> BaseException:
 
 
 def send(error: BaseException) -> bool:
-    """Report an error to the agent; false when the caller has to print it."""
+    """Report an error to the agent; return False if the caller has to print it."""
     if not is_worker():
         return False
     report = replace(report_of(error), failed_at=SYSTEM.wall())
@@ -175,7 +181,9 @@ def exit_with(error: BaseException) -> None:
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether the script may work if it falls back, where elaswave's settings and checks don't apply.
+    """Return whether the script may work despite this error if it falls back.
+
+    In a fallback, elaswave's settings and checks don't apply.
 
     So this holds for any wrong setting, not only for `NotElastic`. Workers that know their ranks differ on purpose.
     """
@@ -205,7 +213,7 @@ def _write(path: Path, report: ExitReport) -> None:
 
 
 def _shares_stderr() -> bool:
-    """Whether the agent prints to the same place as this worker, so that an error need not be shown twice."""
+    """Return whether the agent prints to the same place as this worker, so that an error need not be shown twice."""
     try:
         our_stderr = os.fstat(2)
         agent_stderr = os.stat(f"/proc/{os.getppid()}/fd/2")
@@ -220,7 +228,7 @@ def read(worker_mailbox: Mailbox) -> ExitReport | None:
 
 
 def failed_after_loop(exit_code: int, report: ExitReport | None) -> bool:
-    """Whether a script failed, or chose an exit status, after its training loop rather than inside it."""
+    """Return whether a script failed, or chose an exit status, after its training loop rather than inside it."""
     if exit_code <= 0 or exit_code in (bootstrap.EXIT_FENCED, bootstrap.EXIT_ORPHAN):
         return False
     return exit_code != bootstrap.EXIT_REFUSED if report is None else report.has_finished

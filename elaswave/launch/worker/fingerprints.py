@@ -21,12 +21,13 @@ def parameters_of(optimizer: Optimizer) -> Iterator[torch.Tensor]:
 
 
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:
-    """This rank's shard: any other operation on a DTensor might wait for the other ranks."""
+    """Return this rank's local shard of a tensor: any other operation on a DTensor might wait for the other ranks."""
     with torch.no_grad():
         return getattr(tensor, "to_local", tensor.detach)().detach()
 
 
 def fingerprint_of(optimizer: Optimizer, parameters: Sequence[torch.Tensor]) -> Fingerprint:
+    """Return a digest of samples of these parameters, with whether the optimizer has state, and its step count."""
     samples = defaultdict[object, list[torch.Tensor]](list)  # joined, so that a device is not waited for each time
     for tensor in map(local_shard, parameters):
         stride = tensor.numel() // SAMPLES | 1  # odd, so that it passes through the columns of a matrix
@@ -41,7 +42,10 @@ def fingerprint_of(optimizer: Optimizer, parameters: Sequence[torch.Tensor]) -> 
 
 
 def is_empty_step(optimizer: Optimizer) -> bool:
-    """Distributed checkpoints create an optimizer's state by a step whose rates and gradients are zero."""
+    """Return whether an optimizer's learning rates and gradients are all zero.
+
+    Distributed checkpoints create an optimizer's state by such a step.
+    """
     if any(group.get("lr", 1) for group in optimizer.param_groups):
         return False
     gradients = (parameter.grad for parameter in parameters_of(optimizer))
@@ -49,6 +53,7 @@ def is_empty_step(optimizer: Optimizer) -> bool:
 
 
 def tensors_in(content: object) -> Iterator[torch.Tensor]:
+    """Yield the tensors within nested dicts, lists, tuples and modules, looking at up to `VALUES_MAX` values."""
     waiting = deque([content])
     room = VALUES_MAX
     while waiting:
@@ -66,7 +71,10 @@ def tensors_in(content: object) -> Iterator[torch.Tensor]:
 
 
 def addresses_of(tensors: Iterable[torch.Tensor]) -> set[int]:
-    """A `state_dict` has other objects than its model, at the same addresses."""
+    """Return the memory addresses of tensors.
+
+    A `state_dict` has other objects than its model, at the same addresses.
+    """
     addresses = set[int]()
     for tensor in tensors:
         try:

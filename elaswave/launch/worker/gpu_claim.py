@@ -1,4 +1,4 @@
-"""Which GPU a worker uses: the one that its local rank had when the agent started, found by its UUID.
+"""Chooses the GPU of a worker: the one that its local rank had when the agent started, found by its UUID.
 
 A framework's worker sees only that GPU. A framework's standby sees none until it has a rank, so whatever its script
 does, it gets no context beside a worker's. `gpu_gate` lets it run up to its first use of the GPU all the same.
@@ -24,7 +24,7 @@ EXIT_TIMEOUT_S = 30.0  # for the process that had the GPU before
 
 
 class GpuClaim:
-    """Of this process. Without the agent's list of GPUs it does nothing, and workers choose by index.
+    """This process's claim on a GPU. Without the agent's list of GPUs it does nothing, and workers choose by index.
 
     Attributes:
         is_exclusive: the script is to see one GPU.
@@ -46,7 +46,10 @@ class GpuClaim:
         return self._fixed_visible if self._is_visible_fixed else os.environ.get(VISIBLE)
 
     def fix_visible(self) -> None:
-        """The driver would start here, and ignore later changes of the variable."""
+        """Remember which GPUs are visible at this point.
+
+        The driver would start here, and ignore later changes of the variable.
+        """
         self._fixed_visible = self._visible
         self._is_visible_fixed = True
 
@@ -72,7 +75,7 @@ class GpuClaim:
             this_worker.lacks_gpu = True
 
     def on_activated(self, local_rank: int, predecessor_pid: int) -> None:
-        """This standby has a rank."""
+        """Select the GPU of the local rank that this standby has taken over."""
         self._predecessor_pid = predecessor_pid
         if self.is_exclusive:
             self._claim(local_rank)
@@ -80,7 +83,7 @@ class GpuClaim:
             os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS].split(",")[local_rank]
 
     def before_first_use(self) -> None:
-        """torch is about to initialize CUDA."""
+        """Start the driver, or make a standby without a GPU wait for a rank, just before torch initializes CUDA."""
         if not self.is_exclusive:
             gpus.start_driver(self._visible)
         elif this_worker.lacks_gpu and is_worker():
@@ -89,12 +92,16 @@ class GpuClaim:
             self._wait_for_rank()
 
     def index_for(self, local_rank: int) -> int:
-        """Stands for the local rank in the choice of a device."""
+        """Return the device index to use in place of the local rank; a late worker claims its GPU first."""
         if is_late() and self.candidates and is_worker():
             self._claim(local_rank)
         return local_rank if self.index is None else self.index
 
     def _claim(self, local_rank: int) -> None:
+        """Start the driver with the GPU of a local rank, and wait until the process that had this GPU has exited.
+
+        Ends this worker if the driver doesn't show that GPU.
+        """
         if self.index is not None:
             return
         gpu = self.candidates[local_rank % len(self.candidates)]
@@ -111,7 +118,7 @@ class GpuClaim:
 
 
 def gpus_of_ranks(visible: str | None, workers: int) -> str:
-    """The value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
+    """Return the value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
     labels = map(str, range(workers)) if visible is None else visible.split(",")[:workers]
     return ",".join(label.strip() for label in labels)
 
@@ -122,7 +129,10 @@ def _end_with(error: ElasWaveError) -> None:
 
 
 def _wait_for_exit(pid: int) -> None:
-    """The driver frees a process's memory when its files close, which may be seconds after its death is known."""
+    """Wait until the process that had the GPU before has exited, for at most `EXIT_TIMEOUT_S`.
+
+    The driver frees a process's memory when its files close, which may be seconds after its death is known.
+    """
     if pid:
         wait_for_end(pid, Deadline(EXIT_TIMEOUT_S))
 

@@ -58,7 +58,7 @@ class KnownProperties:
 
 
 class Gate:
-    """Takes itself out of torch when that initializes CUDA."""
+    """Answers torch's questions about GPUs without the driver, and removes itself when torch initializes CUDA."""
 
     def __init__(self, torch: Any) -> None:
         self._questions = {torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__}
@@ -116,7 +116,7 @@ class Gate:
 
 
 def install_with_torch() -> None:
-    """Call this before the script's first line."""
+    """Install the GPU gate as soon as torch is imported; call this before the script's first line."""
     if GPUS_OF_RANKS in os.environ and is_spare():
         os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS]
         AfterImport(["torch"], lambda _: _keep_standby_off_gpus()).begin()
@@ -125,7 +125,10 @@ def install_with_torch() -> None:
 
 
 def _keep_standby_off_gpus() -> None:
-    """With `--virtual-local-rank` a script takes GPU 0, and which one that is depends on the rank that it replaces."""
+    """Keep a standby from using a GPU until it has a rank.
+
+    With `--virtual-local-rank` a script takes GPU 0, and which one that is depends on the rank that it replaces.
+    """
     if install():
         gpu_claim.make_exclusive(0, _wait_for_rank)
     elif sys.modules["torch"].accelerator.current_accelerator() is not None:
@@ -138,7 +141,10 @@ def _wait_for_rank() -> None:
 
 @cache
 def install() -> bool:
-    """False if this process must choose its GPU by index: the agent knows none, or torch doesn't fit."""
+    """Put the GPU gate into torch; return False if this process must choose its GPU by index.
+
+    That is so if the agent knows no GPU, or if torch doesn't fit.
+    """
     if not (gpu_claim.candidates and is_worker()) or GPU_GATE.problem():
         return False
     GPU_GATE.check()

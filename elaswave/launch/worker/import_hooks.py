@@ -83,7 +83,7 @@ def modules_that_may_hold(ids: Collection[int]) -> list[tuple[str, Any]]:
 
 
 def replace_everywhere(replacements: Mapping[int, object]) -> None:
-    """In all modules, replace the objects with these ids; Python's own imports keep the originals."""
+    """Replace the objects with these ids in all modules; Python's own imports keep the originals."""
     for name, module in modules_that_may_hold(replacements):
         if issubclass(type(module), ModuleType) and name not in ("posix", "_io"):
             names = object.__getattribute__(module, "__dict__")  # a lazy module would load itself

@@ -66,6 +66,7 @@ class _OptimizersFinder(MetaPathFinder):
 
 
 def _bypass_wrappers(optimizers: ModuleType) -> None:
+    """Make torch's optimizers skip the wrappers that import the compiler, until something else has imported it."""
     LATE_COMPILER.check()
     for wrapper in vars(optimizers.Optimizer).values():
         method = getattr(wrapper, "__wrapped__", None)

@@ -112,7 +112,7 @@ def given_local_rank() -> str:
 
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
-    """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
+    """Return the rank variables of a spare that takes over `local_rank`; it was started with those of another rank."""
     is_virtual = GPUS_OF_RANKS in environ and not hidden_variables  # these have the true local rank
     names = [name for name in ([LOCAL_RANK] if is_virtual else ["LOCAL_RANK", LOCAL_RANK]) if name in environ]
     old_local_rank = int(environ[names[0]]) if names else 0
@@ -157,12 +157,12 @@ class NodeClient(NodeClientCore):
         return client
 
     def close_in_fork(self) -> None:
-        """In a fork of this client's process: close the connection here, and leave it to that process."""
+        """Close the connection in a fork of this client's process, and leave it open for that process."""
         self._stream.close()
         os.close(self._life_mutex.descriptor)
 
     def reconnect(self, deadline: Deadline) -> None:
-        """After `close_in_fork`: be the client of this process, with the worker id that the environment has now."""
+        """Connect again after `close_in_fork`, as this process's client, with the worker id now in the environment."""
         on_view = self.on_view
         NodeClient.__init__(self, *_open_connection(None))
         self.on_view = on_view
@@ -195,6 +195,10 @@ class NodeClient(NodeClientCore):
                 self._wait(deadline, select.POLLOUT, "read its messages")
 
     def _exchange_messages(self, deadline: Deadline, expected_action: str) -> None:
+        """Send the queued messages, wait for some from the node, and handle them.
+
+        `expected_action` words the DeadlineExceeded that is raised if none comes.
+        """
         with self._lock:
             self._send_queued()
         if not self._inbox:
@@ -239,7 +243,7 @@ class NodeClient(NodeClientCore):
         return self.view
 
     def wait_for_local_rank(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
-        """The local rank, and whether another process held it before.
+        """Return this worker's local rank, and whether another process held it before.
 
         A spare waits until it is needed or dismissed, or `until` is true; then it has no rank yet, and gets -1.
         """
@@ -273,7 +277,10 @@ class NodeClient(NodeClientCore):
         return self.view
 
     def is_interrupted_since(self, epoch: int) -> bool:
-        """Whether the node has sent a view that lost a member of view `epoch`, or reopens links; for any thread."""
+        """Return whether the node has sent a view that lost a member of view `epoch`, or that reopens connections.
+
+        Any thread may call this.
+        """
         return self._life_mutex.is_interrupted(epoch)
 
     def fileno(self) -> int:
@@ -346,7 +353,7 @@ class NodeClient(NodeClientCore):
         self._send(msg.Depart(replace=replace))
 
     def refuse_successor(self) -> None:
-        """This worker can't make room for the main worker's successor."""
+        """Report that this worker can't make room for the main worker's successor."""
         self._send(msg.NoSuccessor())
 
     def ask_to_leave(self, signal: int = 0) -> None:
@@ -407,7 +414,10 @@ class NodeClient(NodeClientCore):
 
 
 def _open_connection(secret: bytes | None) -> tuple[Stream, LifeMutex, str]:
-    """The connection to the node, what tells it of this process's death, and the worker id."""
+    """Connect to the node, and return the stream, the life mutex and the worker id.
+
+    The mutex tells the node of this process's death.
+    """
     path = os.environ.get(NODE_SOCKET, "")
     if not path:
         raise LaunchError(f"{NODE_SOCKET} is not set: start this with torchrun --rdzv-backend=elaswave")

@@ -49,20 +49,29 @@ class Notice:
 
 
 def launcher_signals() -> tuple[signal.Signals, ...]:
-    """The signals at which a launcher stops its job: also that of a closed terminal, unless `nohup` has started it."""
+    """Return the signals at which a launcher stops its job.
+
+    They include SIGHUP, that of a closed terminal, unless `nohup` has started the launcher.
+    """
     of_terminal = [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]
     return (*NOTICE_SIGNALS, *of_terminal, *_added_signals(os.environ.get(TORCH_SIGNALS, "")))
 
 
 def _added_signals(names: str) -> list[signal.Signals]:
-    """What `--signals-to-handle` names beyond the usual: torchrun passes these on, so that a script can save."""
+    """Return the signals that `--signals-to-handle` names beyond the usual ones.
+
+    torchrun passes these on, so that a script can save.
+    """
     named = {name.strip() for name in names.split(",")}
     usual = (*NOTICE_SIGNALS, signal.SIGHUP, signal.SIGQUIT, signal.SIGKILL, signal.SIGSTOP)
     return [number for number in signal.Signals if number.name in named and number not in usual]
 
 
 def forwarded_signal(number: int) -> int:
-    """The signal by which a launcher tells its processes of its own; scripts are not written to save at SIGHUP."""
+    """Return the signal that a launcher sends its processes for one that it has got.
+
+    SIGHUP becomes SIGTERM, as scripts are not written to save at SIGHUP.
+    """
     return signal.SIGTERM if number == signal.SIGHUP else number
 
 

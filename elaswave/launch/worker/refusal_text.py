@@ -20,7 +20,10 @@ def refusal_text(error: BaseException) -> str:
 
 
 def without_own_api(error: ConfigError) -> str:
-    """An error without words for frameworks keeps its cause, and loses the advice that such a script can't follow."""
+    """Return an error's text without advice about ElasWave's own API, which an unedited script can't follow.
+
+    That is its wording for frameworks if it has one; otherwise it keeps its cause, and loses that advice.
+    """
     if error.for_frameworks or not OWN_API.search(str(error)):
         return error.for_frameworks or str(error)
     cause = " ".join(clause for clause in CLAUSE_END.split(error.explanation) if not OWN_API.search(clause))
@@ -29,6 +32,6 @@ def without_own_api(error: ConfigError) -> str:
 
 
 def place_in_script(error: BaseException) -> str:
-    """The innermost line of the user's own code that was running."""
+    """Return the innermost line of the user's own code in an error's traceback, as `file:line`; empty if none."""
     places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
     return next((f"{os.path.basename(file)}:{line}" for file, line in reversed(places) if is_user_code(file)), "")

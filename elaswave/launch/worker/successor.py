@@ -82,7 +82,10 @@ def has_main_setup() -> bool:
 
 
 def begin_setup(training_index: int) -> None:
-    """The script begins, or has come to a later training. A successor's trackers continue the known runs."""
+    """Note that the setup of a training begins, the first or a later one.
+
+    A successor gets the variables with which its trackers continue the known runs.
+    """
     setup.is_running = True
     if is_successor():
         runs = json.loads(os.environ.get(TRACKER_RUNS, "{}"))
@@ -92,8 +95,9 @@ def begin_setup(training_index: int) -> None:
 
 
 def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
-    """Somebody asks whether this is the main worker; returns the answer. `is_main`: it is so for the job.
+    """Note that somebody asks whether this is the main worker, and return the answer.
 
+    `is_main` is the answer for the job. A script that is told "yes" in its setup makes this worker need a successor.
     A replay has no main worker. But its first step may have a part of the setup, such as a callback that opens a log.
     """
     this_worker.is_main = is_main
@@ -111,7 +115,7 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 
 
 def is_script_asking() -> bool:
-    """Whether the question for the main worker that is being answered is the script's, and not a framework's own."""
+    """Return whether the present question for the main worker is the script's, and not a framework's own."""
     caller = find_caller(1, _passes_on)
     return caller is None or package_of(caller) not in FRAMEWORKS
 
@@ -121,7 +125,7 @@ def _passes_on(frame: FrameType) -> bool:
 
 
 def find_caller(depth: int, is_relay: Callable[[FrameType], bool] = lambda _: False) -> FrameType | None:
-    """The frame so far above the one that asks, or the next above it that is no relay; None if none may be read."""
+    """Return the frame `depth` above the caller, or the next above it that is no relay; None if none may be read."""
     if setup.is_explicit:
         return None
     MAIN_WORKER_QUESTIONS.check()
@@ -133,14 +137,20 @@ def package_of(frame: FrameType) -> str:
 
 
 class Answer(int):
-    """For a framework's attribute that scripts read in place of asking."""
+    """An answer to "is this the main worker?" that notes the question when its truth is tested.
+
+    It is for a framework's attribute that scripts read in place of asking.
+    """
 
     def __bool__(self) -> bool:
         return note_answer(self != 0)
 
 
 def on_connected(tell_node: Callable[[], None]) -> None:
-    """This process has reached its node, which it tells by this function that no spare can replace it."""
+    """Keep the function by which this process tells its node that no spare can replace it.
+
+    It is called at once if the process has run the setup as the main worker.
+    """
     setup.tell_node = tell_node
     if has_main_setup():
         tell_node()
@@ -153,7 +163,7 @@ def note_tracker_runs(training_index: int, variables: Mapping[str, str]) -> None
 
 
 def request_successor() -> None:
-    """When this process ends, its launcher starts a successor in its place."""
+    """Ask the launcher to start a successor in this process's place when this process ends."""
     setup.needs_successor = True
     if is_worker():
         mailbox.post(Topic.SUCCESSOR, setup.tracker_runs)
@@ -167,7 +177,10 @@ def folder_in(run_folder: Path) -> Path:
 
 
 def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> dict[str, str]:
-    """Those for the process that follows a worker, which was given `variables`; none unless it is a successor."""
+    """Return the variables that make the process after a worker a successor; none if it is to be no successor.
+
+    `variables` are those that the worker was given.
+    """
     if (runs := worker_mailbox.newest(Topic.SUCCESSOR)) is not None:
         return {ATTEMPT: "1", TRACKER_RUNS: json.dumps(runs)}
     attempt = int(variables.get(ATTEMPT, ATTEMPTS_MAX))

@@ -43,7 +43,7 @@ SAMPLES_MAX = 1 << 20  # weights of one optimizer
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """Of one step of one optimizer in one process."""
+    """What a trial has measured in one step of one optimizer in one process."""
 
     pid: int
     series: int  # tells the optimizers of a process apart
@@ -78,6 +78,8 @@ class _Call:
 
 
 class Probe:
+    """A hook of all optimizers that writes a `Measurement` of each update."""
+
     def __init__(self, plan: TrialPlan, course: Course, torch: Any) -> None:
         self._course = course
         self._plan = plan
@@ -87,6 +89,7 @@ class Probe:
         self._last_calls = weakref.WeakKeyDictionary[Any, dict[int, _Call]]()
 
     def before_step(self, optimizer: Any, *_: object) -> None:
+        """Record the optimizer's last update, stop if the trial ends here, and sample the weights for the next."""
         from elaswave.launch.worker.fingerprints import is_empty_step, local_shard, parameters_of
 
         if self._torch.compiler.is_compiling() or seal.is_sealed():
@@ -142,6 +145,7 @@ class Probe:
             file.write(json.dumps(asdict(measurement)) + "\n")
 
     def _generators(self) -> int:
+        """Return a hash of the states of the global random number generators."""
         import numpy
 
         torch = self._torch
@@ -157,7 +161,10 @@ class Probe:
 
 
 def install(words: Sequence[str]) -> None:
-    """Call this before the script's first line; it does nothing outside of a trial."""
+    """Install the hooks that measure the script in a trial; do nothing outside of one.
+
+    Call this before the script's first line.
+    """
     if PLAN_VARIABLE not in os.environ:
         return
     if tuple(words[:2]) == AGENT:

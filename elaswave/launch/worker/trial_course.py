@@ -43,7 +43,10 @@ EFFECTS = ("open", "socket.", "http.client.", "subprocess.", "os.system", "os.ex
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Kill:
-    """A run with a kill follows the healthy one by the job's steps, as a new worker has not counted the updates."""
+    """The plan of a trial run in which a worker is killed.
+
+    That run follows the healthy one by the job's steps, as a new worker has not counted the updates.
+    """
 
     rank: int
     step: int
@@ -91,7 +94,10 @@ def other_host(event: str, arguments: tuple[Any, ...]) -> str:
 
 
 class Course:
-    """Create it before the script's first line: an elastic framework hides the rank later."""
+    """Holds a worker back where its trial ends, and records the milestones that it reaches.
+
+    Create it before the script's first line: an elastic framework hides the rank later.
+    """
 
     def __init__(self, plan: TrialPlan) -> None:
         self._plan = plan
@@ -114,7 +120,7 @@ class Course:
             self._record(Reached.LINES, "\n".join(trial_place.lines_ahead()))
 
     def before_update(self, updates: int) -> None:
-        """Return when the next update may begin, if ever; the optimizer has done so many."""
+        """Wait until the next update may begin, which may be never; the optimizer has done `updates` so far."""
         if self._is_reporter:
             self._observe(updates)
         if self._plan.kill is not None and this_worker.epoch >= 0:
@@ -127,6 +133,7 @@ class Course:
             self._guard()
 
     def _follow_healthy_run(self, kill: Kill) -> None:
+        """Stop where the healthy run has stopped; after the kill, pause in each step for the replacement."""
         if kill.guarded_from is not None and this_worker.step >= kill.guarded_from:
             if this_worker.step >= kill.last_step:
                 self._stop(Reached.LAST_STEP)
@@ -141,6 +148,7 @@ class Course:
                 time.sleep(POLL_S)
 
     def _guard(self) -> None:
+        """Make the worker stop when it reaches for another host, or has an effect after its training loop."""
         if self._is_guarded:
             return
         self._is_guarded = True

@@ -37,7 +37,7 @@ class CheckpointWatch:
         self._seen = self._files()
 
     def new_file(self) -> str:
-        """Return the script's path of the largest one since the last call, or nothing."""
+        """Return the script's path of the largest file with tensors that is new since the last call; empty if none."""
         seen = self._seen
         self._seen = self._files()
         for _, path, _ in sorted(self._seen - seen, reverse=True):

@@ -63,7 +63,7 @@ class Observation:
 
 
 def read_lines(folder: Path, pattern: str) -> list[dict[str, Any]]:
-    """Without a line that is still being written."""
+    """Return the parsed JSON lines of the files that match a pattern, without a line that is still being written."""
     lines = [line for path in folder.glob(pattern) for line in path.read_text().splitlines(keepends=True)]
     return [json.loads(line) for line in lines if line.endswith("\n")]
 
@@ -79,7 +79,7 @@ class Recorder:
         self.has_trainer = False  # which has an Accelerator of its own
 
     def record(self, subject: Subject, name: str, value: Any, **details: Any) -> None:
-        """Leaves out what is not a single number."""
+        """Append an observation to this process's file, unless the value is not a single number."""
         if seal.is_sealed():
             return
         try:
@@ -149,7 +149,9 @@ class LightningObserver:
 
 
 class LoopObserver:
-    """Of an `Accelerator` or a `Fabric`; `running_loaders` returns the prepared loaders in whose loops the script is.
+    """Observes a script's calls of an `Accelerator` or a `Fabric`.
+
+    `running_loaders` returns the prepared loaders in whose loops the script is.
 
     The methods of the object are wrapped, and not those of its class: an elastic subclass may not call these.
     """
@@ -162,7 +164,10 @@ class LoopObserver:
         self._has_trained = False
 
     def watch(self, owner: Any, names: tuple[str, ...], observe: Callable[[str, Any, Any], None]) -> None:
-        """`observe` gets the name and place of each call of the script, its first argument and its result."""
+        """Wrap these methods of `owner`, so that `observe` sees each call of the script.
+
+        `observe` gets the name and place of the call, its first argument and its result.
+        """
         for name in names:
             setattr(owner, name, self._observed(getattr(owner, name), name, observe))
 
@@ -192,7 +197,10 @@ class LoopObserver:
                     self._recorder.record(Subject.EPOCH_BATCHES, "len(loader)", len(loader))
 
     def after_gather(self, call: str, argument: Any, gathered: Any) -> None:
-        """Of integers only the number counts: they may be predicted classes, whose mean says nothing."""
+        """Record the number of elements of each tensor that an evaluation gathers, and the mean of floating ones.
+
+        Integers may be predicted classes, whose mean says nothing.
+        """
         for name, tensor in self._evaluated(call, gathered):
             self._recorder.record(Subject.EVALUATION, f"elements of {name}", tensor.numel(), elements=0)
             if tensor.is_floating_point():
@@ -203,7 +211,7 @@ class LoopObserver:
             self._record_mean(name, tensor)
 
     def _evaluated(self, call: str, result: Any) -> Iterator[tuple[str, Any]]:
-        """The tensors of a collective with their names, if it belongs to an evaluation."""
+        """Yield the tensors of a collective with their names, if the collective belongs to an evaluation."""
         if self._torch.is_grad_enabled() and (not self._models or any(model.training for model in self._models)):
             return
         tensors = [leaf for leaf in _leaves(result) if isinstance(leaf, self._torch.Tensor) and leaf.numel()]
@@ -223,7 +231,10 @@ def _leaves(value: Any) -> Iterator[Any]:
 
 
 def _wrap(kind: type, name: str, *, before: Callable[[Any], None] | None = None, after: Any = None) -> None:
-    """In the framework's own class, even if its name leads to an elastic one by now."""
+    """Wrap a method with calls of `before` and `after`.
+
+    It is wrapped in the framework's own class, even if that name leads to an elastic class by now.
+    """
     plain = next(base for base in reversed(kind.__mro__) if base.__name__ == kind.__name__)
     method = getattr(plain, name)
 
@@ -306,7 +317,7 @@ OBSERVERS: dict[str, Callable[[Any, Recorder], None]] = {
 
 
 def install(folder: str) -> None:
-    """Call this before the script's first line."""
+    """Observe each framework as soon as it is imported; call this before the script's first line."""
     TRIAL_OBSERVERS.check()
     recorder = Recorder(folder)
     AfterImport([*OBSERVERS], lambda name: OBSERVERS[name](sys.modules[name], recorder)).begin()

@@ -42,6 +42,7 @@ class Start:
 
 
 def install(plan: dict[str, Any]) -> None:
+    """Make this process report its `Start` and stop, when it calls torchrun or begins to train."""
     own_start = Start(words=_own_words(), environment=dict(os.environ), folder=os.getcwd())
 
     def train(*_: object, **__: object) -> None:
@@ -74,7 +75,10 @@ def install(plan: dict[str, Any]) -> None:
 
 
 def _own_words() -> list[str]:
-    """While Python starts, `sys.argv` has `-m` in place of a module's name."""
+    """Return the words that follow `python` in this process's command; none if it runs no script or module.
+
+    While Python starts, `sys.argv` has `-m` in place of a module's name.
+    """
     if sys.argv[0] == "-m":
         return ["-m", sys.orig_argv[-len(sys.argv)].removeprefix("-m"), *sys.argv[1:]]
     return [] if sys.argv[0] in ("", "-", "-c") else [*sys.argv]

@@ -52,7 +52,7 @@ def announce_copy() -> None:
 
 
 def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]) -> bool:
-    """This spare has got a rank: fork the next one. True in that copy, once the agent has adopted it.
+    """Fork the next spare, as this one has got a rank; return True in that copy, once the agent has adopted it.
 
     Args:
         prepare: makes the process fit for a fork; returns why it isn't, or nothing.
@@ -102,7 +102,10 @@ def _reap(pid: int) -> None:
 
 
 def _why_no_copy(shared: list[tuple[int, int]]) -> str:
-    """A copy would lack threads and children, and wait for ever for what they hold."""
+    """Return why a fork of this process would not work as a spare; empty if it would.
+
+    A copy would lack threads and children, and wait for ever for what they hold.
+    """
     threads = [thread for thread in threading.enumerate() if thread is not threading.main_thread()]
     if names := [thread.name for thread in threads if thread.name not in HARMLESS_THREADS]:
         return f"it has threads that a fork would lack ({', '.join(names)})"
@@ -123,7 +126,10 @@ def _print_once(text: str) -> None:
 
 
 def _shared_memory() -> list[tuple[int, int]]:
-    """Start and size of the memory that a fork would share with this process, as in `multiprocessing.Value`."""
+    """Return the start and size of each memory range that a fork would share with this process.
+
+    `multiprocessing.Value` has such memory.
+    """
     ranges = list[tuple[int, int]]()
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, permissions, *_ = line.split()
@@ -141,7 +147,7 @@ def _file_positions() -> dict[int, int]:
 def _separate_from_original(
     agent_connection: socket.socket, positions: dict[int, int], contents: dict[int, bytes]
 ) -> None:
-    """Share nothing with the worker: no position in a file, no connection, no memory."""
+    """Make this copy share nothing with the worker: no position in a file, no connection, no memory."""
     for descriptor, status in seal.open_descriptors():
         if descriptor in positions:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
@@ -164,7 +170,10 @@ def _separate_from_original(
 
 
 def _be_adopted(agent_connection: socket.socket) -> None:
-    """Fork once more: when the process in between has ended, the kernel makes the agent the parent."""
+    """Become a child of the agent, with the variables and streams that it sends.
+
+    This forks once more: when the process in between has ended, the kernel makes the agent the parent.
+    """
     agent = int(os.environ[bootstrap.PARENT_PID])
     deadline = Deadline(ADOPTION_S)
     send_message(agent_connection, {})

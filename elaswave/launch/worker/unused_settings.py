@@ -58,7 +58,7 @@ class WatchedArguments(list[str]):
 
 
 def script_arguments(words: Sequence[str]) -> list[str]:
-    """The value for `sys.argv`; a plain list unless some of the words look like settings."""
+    """Return the value for `sys.argv`: `WatchedArguments` if some words look like settings, or else a plain list."""
     if not any(settings_among(words)):
         return list(words)
     WATCHED_ARGUMENTS.check()
@@ -66,12 +66,15 @@ def script_arguments(words: Sequence[str]) -> list[str]:
 
 
 def peek_arguments() -> list[str]:
-    """`sys.argv[1:]` for elaswave's own use."""
+    """Return `sys.argv[1:]` for elaswave's own use, which doesn't count as a read by the script."""
     return list.copy(sys.argv)[1:]
 
 
 def check(config: Config, *, informs_user: bool) -> None:
-    """Call this when the training begins; raises ConfigError."""
+    """Raise ConfigError if a given setting would have no effect, or warn if it may be the script's own option.
+
+    Call this when the training begins.
+    """
     is_unread = isinstance(sys.argv, WatchedArguments) and not sys.argv.were_read
     ignored = [given for given in settings_among(peek_arguments()) if not _has_counted(given, config)]
     if not is_unread:
@@ -88,7 +91,7 @@ def check(config: Config, *, informs_user: bool) -> None:
 
 
 def warn_without_job() -> None:
-    """The script keeps its own processes: only its agent has a use for settings."""
+    """Warn of settings that have no effect on a script that keeps its processes, where only the agent uses any."""
     of_agent = ("elasticity.", "run.name", "run.folder")
     if keys := [given.key for given in given_to_launcher(os.environ) if not given.key.startswith(of_agent)]:
         log.warning(f"{', '.join(keys)}: no effect on such a script, see docs/unedited.md")
@@ -107,7 +110,7 @@ def _moved_to_launcher(settings: Sequence[Given]) -> Command:
 
 
 def _without_effect(config: Config) -> Iterator[Given]:
-    """Of the launcher's settings, for a script that has not asked for a config."""
+    """Yield the launcher's settings that have no effect on a script that has not asked for a config."""
     for given in given_to_launcher(os.environ):
         if config.model.name == DEEPSPEED_MODEL_NAME and given.key == "training.steps":
             continue

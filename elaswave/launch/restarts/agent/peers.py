@@ -19,7 +19,7 @@ END_SPREADS_S = 2.0  # how long a node that ends the job waits until the primary
 
 
 class NoPeers:
-    """The processes of this node need no others."""
+    """Stands in for `Peers` on a node whose processes need those of no other node."""
 
     node_id = "alone"
     min_nodes = 1
@@ -41,11 +41,11 @@ class NoPeers:
         self.is_finished = True
 
     def end_job(self, _error: str) -> None:
-        """There is nobody to tell."""
+        """Do nothing: there is no other node to tell."""
 
 
 class Peers:
-    """Every node is one member of the job, with its announcement as its address.
+    """Exchanges announcements with the other nodes: each is one member of the job, with its announcement as address.
 
     So nodes that die, come or are cut off are noticed as they are in any job, and only one side of a cut goes on.
     """
@@ -65,7 +65,7 @@ class Peers:
             self._service.announce(self.node_id, to_json(announcement))
 
     def nodes(self) -> Nodes:
-        """Those of the newest view; none while this node is not in it."""
+        """Return the announcements of the nodes in the newest view; none while this node is not in that view."""
         view = self._service.view
         if view is not None and view.member(self.node_id) is not None:
             self._is_member = True
@@ -96,7 +96,7 @@ class Peers:
 
 
 def announcements_in(view: View) -> Nodes:
-    """The announcements of the nodes in a view; empty if its members are workers."""
+    """Return the announcements of the nodes in a view; empty if its members are workers."""
     try:
         return {member.worker_id: from_json(Announcement, dict(member.address)) for member in view.members}
     except ProtocolError:

@@ -1,4 +1,4 @@
-"""When a process of a script that keeps its processes is lost, all of them begin again, on all nodes.
+"""Starts all processes of a script that keeps its processes again, on all nodes, when one of them fails.
 
 They get a new port for their process group. The script continues from its own snapshot, as it does under torchrun.
 `rounds` has the decisions. For a script that joins the job, nothing happens here.
@@ -121,7 +121,7 @@ class RoundRunner:
         return self.has_peers or not self.keeps_processes
 
     def ends_round(self, rank: Rank) -> bool:
-        """Whether the end of this rank's process is that of a round, and not only the loss of a worker."""
+        """Return whether the end of this rank's process ends a round, and is not only the failure of one worker."""
         is_between_rounds = not self._is_round_running
         return is_between_rounds or self.keeps_processes or self._needs_peers(rank) or bool(self._refusal_of(rank))
 
@@ -135,7 +135,10 @@ class RoundRunner:
         return any(rank.process.marks.creates_group for rank in self._ranks)
 
     def _refusal_of(self, rank: Rank) -> str:
-        """Why an elastic class, which the script has not asked for, can't do what it wants; empty if it can."""
+        """Return why an elastic class that the script has not asked for has refused the script.
+
+        The text is empty if none has, or if the other workers go on without this one.
+        """
         report = self._ranks.exit_report(rank)
         if report is None or not report.refused or not rank.process.marks.has_become_elastic:
             return ""
@@ -143,12 +146,12 @@ class RoundRunner:
         return report.error if has_joined or self._no_worker_has_joined else ""  # otherwise the others go on
 
     def _needs_peers(self, rank: Rank) -> bool:
-        """Whether a process wants a process group, for which the nodes have not agreed on ranks yet."""
+        """Return whether a process wants a process group, for which the nodes have not agreed on ranks yet."""
         are_ranks_pending = not self.has_peers and _are_ranks_pending()
         return are_ranks_pending and not rank.has_joined and rank.process.marks.creates_group
 
     def fall_back_on_probation(self) -> bool:
-        """The job has failed. True if its script begins again as under torchrun."""
+        """Start the script again as under torchrun if the job has failed on probation; return whether it does."""
         if not self._fails_probation():
             return False
         self._kill_processes()
@@ -171,7 +174,10 @@ class RoundRunner:
         return error is not None and not isinstance(error, Fenced)
 
     def _can_all_nodes_fall_back(self) -> bool:
-        """False if the others may go on without this node, or too few are there."""
+        """Return whether all nodes can fall back together; this may wait for the job to end.
+
+        They can't if the others may go on without this node, or if too few nodes are there.
+        """
         service = self._ranks.service
         if self.has_peers or not self._is_founder or not self.probation.concerns_workers():
             return False
@@ -187,6 +193,7 @@ class RoundRunner:
         return True
 
     def _fails_probation(self) -> bool:
+        """Return whether the job has failed on probation; if so, tell the user and prepare the fallback."""
         if not self._may_fall_back or self._was_refused:
             return False
         if (_are_ranks_pending() and not self._can_all_nodes_fall_back()) or (failure := self.probation.fail()) is None:
@@ -206,7 +213,7 @@ class RoundRunner:
     # -- a round that runs -------------------------------------------------------------------------------------
 
     def poll(self) -> None:
-        """Call this after the processes have been polled."""
+        """Watch the round that runs, or prepare the next one. Call this after the processes have been polled."""
         if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
             agent_log.warning("%s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
@@ -261,11 +268,15 @@ class RoundRunner:
         self._steps.learn(node.record for node in nodes.values())
 
     def _with_record(self, announcement: Announcement, nodes: Nodes) -> Announcement:
+        """Return an announcement with the resume record if this node is one of its carriers, and otherwise without."""
         is_carrier = rounds.carries_record(self._peers.node_id, self._round_nodes, nodes)
         return replace(announcement, record=self._steps.record if is_carrier else None)
 
     def _end_before_save(self) -> None:
-        """The script has ignored its checkpoint. It gets no SIGTERM, and no broken connection: it might save then."""
+        """Freeze and then kill a script that has ignored its checkpoint, and end the job.
+
+        The script gets no SIGTERM, and no broken connection: it might save then.
+        """
         if self._freeze_deadline is None:
             self._freeze_deadline = Deadline(FREEZE_S if self.has_peers else 0.0)
             self._signal_processes(signal.SIGSTOP)
@@ -275,6 +286,7 @@ class RoundRunner:
             self._end_with(self._steps.why_stopped, 1)
 
     def _watch_round(self) -> None:
+        """Stop the round if a process has failed or another node has ended it; finish when all nodes are done."""
         nodes = self._peers.nodes()
         failures = {rank: exit_code for rank, exit_code in self._exit_codes.items() if exit_code}
         if failures:
@@ -311,6 +323,7 @@ class RoundRunner:
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=report.failed_at)
 
     def _stop_round(self, loss: ProcessLoss | None) -> None:
+        """Announce the next round, and send SIGTERM to this node's processes; one that saves gets it afterwards."""
         snapshots_read = progress.snapshots_read(self._ranks.mailboxes)
         stopping = replace(
             self._announcement,
@@ -332,11 +345,15 @@ class RoundRunner:
         self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of(loss))
 
     def _time_of(self, loss: ProcessLoss | None) -> float | None:
-        """None if the training has stood still before: a process hung or was stopped, or a node is gone."""
+        """Return the wall time of a failure, or None if the training has stood still before.
+
+        It has if a process hung or was stopped, or if a node is gone.
+        """
         was_ended = any(self._ranks.service.why_killed(rank.process.worker_id) for rank in self._ranks)
         return None if loss is None or loss.is_hung or was_ended else loss.failed_at or SYSTEM.wall()
 
     def _signal_savers(self) -> None:
+        """Send SIGTERM to the processes that were saving when the round stopped, once they have finished."""
         for rank, deadline in list(self._savers.items()):
             if self._steps.is_saving(rank):
                 self._savers[rank] = Deadline(NEXT_FILE_S)
@@ -373,7 +390,7 @@ class RoundRunner:
         self._wait_for_peers(self._first_announcement())
 
     def rejoin_peers(self) -> None:
-        """The node has joined the job anew, and its processes have been killed."""
+        """Announce this node again, after it has joined the job anew and its processes have been killed."""
         self._may_found_job = False
         self._wait_for_peers(
             replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="", stall=None)
@@ -386,6 +403,7 @@ class RoundRunner:
         self._announce(announcement)
 
     def _prepare_round(self) -> None:
+        """Let the last round's processes end, announce this node as ready, and begin the round when all nodes are."""
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and not self._stop_deadline.passed():
             self._signal_savers()
@@ -407,7 +425,7 @@ class RoundRunner:
                 self._begin_round(nodes, delay_s)
 
     def _has_enough_nodes(self, nodes: Nodes) -> bool:
-        """Ends the job if there have been too few nodes for too long."""
+        """Return whether enough nodes are there for a round; end the job if there have been too few for too long."""
         if len(nodes) >= self._peers.min_nodes:
             self._shortage_deadline = None
             return True
@@ -520,13 +538,13 @@ class RoundRunner:
         _exit(error, status)
 
     def close(self) -> None:
-        """All processes have been killed."""
+        """Collect the script's last steps and end the probation; call this after all processes have been killed."""
         self._steps.close()
         if self._is_founder:
             self.probation.close()
 
     def let_end(self, deadline: Deadline) -> None:
-        """Another node has ended the job: stop the processes of this one."""
+        """Stop the processes of this node, as another node has ended the job."""
         loss = self._announcement.loss
         if not self._is_round_running and loss is not None and loss.error == str(self._ranks.service.error):
             self._show_traceback(loss)  # another node was the first to judge it
@@ -551,19 +569,19 @@ class RoundRunner:
         self._steps.tell_stop(ScriptEnd.SIGNAL)
 
     def others_go_on(self, view: View) -> bool:
-        """Whether the job continues after this node has left it."""
+        """Return whether the job continues after this node has left it."""
         if not self.has_peers:
             return bool(view.members)
         return any(node.phase is not RoundPhase.LEAVING for node in announcements_in(view).values())
 
 
 def _are_ranks_pending() -> bool:
-    """Whether the job may have several nodes."""
+    """Return whether the job may have several nodes, which must agree on the ranks of a process group."""
     return os.environ.get(RANKS_PENDING) == "1"
 
 
 def _runs_unchanged_script(rank: Rank) -> bool:
-    """Whether the script of a rank's process has begun, and uses nothing elastic so far."""
+    """Return whether the script of a rank's process has begun, and uses nothing elastic so far."""
     return rank.process.marks.keeps_processes
 
 

@@ -1,4 +1,4 @@
-"""When the processes of a script that keeps its processes begin again, on which nodes, and when they don't (pure).
+"""Decides whether, when and on which nodes a script that keeps its processes starts them again (pure).
 
 A round is one start of all processes. Every node announces its state to all others, and decides from what it sees:
 
@@ -53,7 +53,10 @@ class ProcessLoss:
 
     @property
     def order(self) -> tuple[bool, bool, bool, float, int]:
-        """The least of several losses has caused the others: a hung or killed process, or else the oldest error."""
+        """The sort key by which the failure that has caused the others comes first.
+
+        That is a hung or killed process, or else the oldest error.
+        """
         return not self.is_hung, self.exit_code > 0, self.failed_at is None, self.failed_at or 0.0, self.rank
 
 
@@ -66,7 +69,7 @@ class RoundPhase(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stall:
-    """No process of a node has begun a collective for a while."""
+    """A node's report that none of its processes has begun a collective for a while."""
 
     collectives: int  # the fewest that one of them has begun
     is_idle: bool  # the processes with so few have done nothing all that time
@@ -99,13 +102,13 @@ def digest_of(nodes: Nodes) -> str:
 
 
 def is_ended_elsewhere(running: Announcement, nodes: Nodes) -> bool:
-    """Whether something elsewhere has ended the round that this node runs."""
+    """Return whether another node, or a change of the nodes, has ended the round that this node runs."""
     has_stopped = any(node.round > running.round or node.phase is RoundPhase.LEAVING for node in nodes.values())
     return has_stopped or digest_of(nodes) != running.nodes_seen
 
 
 def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
-    """The announcement of a node that is ready, for the newest round and the present nodes."""
+    """Return the announcement of a node that is ready, updated to the newest round and the present nodes."""
     newest = max((node.round for node in nodes.values()), default=0)
     if newest > waiting.round:  # its loss is of an earlier round than the one before that
         waiting = replace(waiting, round=newest, loss=None, has_progressed=False)
@@ -113,7 +116,7 @@ def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
 
 
 def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
-    """Whether the round can begin; nodes that were faster may have begun it, or even finished it."""
+    """Return whether the round can begin; nodes that were faster may have begun it, or even finished it."""
     expected = waiting.round, digest_of(nodes)
     return bool(nodes) and all(
         (node.round, node.nodes_seen) == expected and node.phase in (RoundPhase.READY, RoundPhase.DONE)
@@ -122,7 +125,10 @@ def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
 
 
 def carries_record(node_id: str, old_nodes: Nodes, nodes: Nodes) -> bool:
-    """Whether it is among the first nodes that are left of the round before, which begin with that of rank 0."""
+    """Return whether a node announces the resume record.
+
+    The first `RECORD_CARRIERS` nodes that are left of the round before do so, beginning with that of rank 0.
+    """
     left = [old_id for old_id in old_nodes if old_id in nodes] or list(nodes)
     return node_id in left[:RECORD_CARRIERS]
 
@@ -132,7 +138,10 @@ def all_done(nodes: Nodes) -> bool:
 
 
 def node_that_hangs(nodes: Nodes) -> str | None:
-    """If all nodes stand still for too long: the first one with a process that has begun the fewest collectives."""
+    """Return the node that hangs if all nodes have stood still for too long; otherwise None.
+
+    It is the first one with a process that has begun the fewest collectives.
+    """
     running = {node_id: node for node_id, node in nodes.items() if node.phase is not RoundPhase.DONE}
     stalls = {node_id: node.stall for node_id, node in running.items() if node.stall is not None}
     if not stalls or len(stalls) < len(running):
@@ -144,7 +153,7 @@ def node_that_hangs(nodes: Nodes) -> str | None:
 
 
 def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:
-    """The loss that has ended the round of the nodes `old_nodes`; None if a node has come or gone."""
+    """Return the failure that has ended the round of the nodes `old_nodes`; None if a node has come or gone."""
     if old_nodes.keys() != nodes.keys():
         return None
     losses = [node.loss for node in nodes.values() if node.loss is not None]
@@ -158,7 +167,7 @@ def describe_change(old_nodes: Nodes, nodes: Nodes) -> str:
 
 
 def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
-    """torchrun's variables that depend on the nodes, for one process."""
+    """Return torchrun's variables that depend on the nodes, such as `RANK` and `WORLD_SIZE`, for one process."""
     announcements = list(nodes.values())
     index = list(nodes).index(node_id)
     rank = sum(node.processes for node in announcements[:index]) + local_rank
@@ -177,7 +186,7 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
 
 
 def worker_end_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
-    """The end of a round, as `restarts` judges it: all begin again, unless the script itself is wrong."""
+    """Describe the end of a round for `policy.decide`: all processes begin again, unless the script is wrong."""
     is_from_outside = -loss.exit_code in EXTERNAL_SIGNALS
     return WorkerEnd(
         exit_code=loss.exit_code,

@@ -29,7 +29,7 @@ ANNOUNCE_INTERVAL_MAX_S = 60.0  # each announcement makes a new view, and a scri
 
 
 class ScriptSteps:
-    """Follows one start after another; `record` is the newest that this node knows."""
+    """Follows a script's steps and saves from one start to the next; `record` is the newest that this node knows."""
 
     def __init__(self, ranks: LocalRanks, script: StartedScript) -> None:
         self._ranks = ranks
@@ -52,16 +52,20 @@ class ScriptSteps:
         self._next_sharing = Deadline(0.0)
 
     def begin(self, cause: str) -> None:
-        """All processes are about to start again; `cause` is empty unless that is a restart."""
+        """Reset the board and the record, as all processes are about to start; `cause` is empty unless they restart."""
         record = resumes.for_next_start(self.record)
         self._board.reset(record)
         self._reset(record, cause)
 
     def learn(self, records: Iterable[ResumeRecord | None]) -> None:
+        """Keep the newest record among this node's own and these."""
         self.record = max([self.record, *filter(None, records)], key=lambda record: record.order)
 
     def poll(self) -> ResumeRecord | None:
-        """While the processes run; returns what to announce, so that the record outlives the node of rank 0."""
+        """Read the board while the processes run, write the events, and return the record to announce, if any.
+
+        It is announced so that it outlives the node of rank 0.
+        """
         posted = self._board.record()
         self.learn([posted])
         self._tell_start()
@@ -82,7 +86,7 @@ class ScriptSteps:
         return Deadline(min(most_s, INTERVAL_SHARE * (SYSTEM.monotonic() - self._began_s)))
 
     def collect(self) -> None:
-        """All processes have ended: take what they have posted last, and clean up after their saves."""
+        """Read what the processes have posted last, and clean up after their saves, once all of them have ended."""
         if not self._is_running:
             return
         self._is_running = False
@@ -113,7 +117,7 @@ class ScriptSteps:
 
     @property
     def why_stopped(self) -> str:
-        """Empty unless the script has ignored its checkpoint."""
+        """The error for a script that has ignored its checkpoint; otherwise empty."""
         if self.record.verdict is not Verdict.IGNORED:
             return ""
         return resumes.describe_stop(self.record, self._script.name, os.environ.get(RESUME_ARGS, ""))
@@ -139,7 +143,7 @@ class ScriptSteps:
     # -- events ------------------------------------------------------------------------------------------------
 
     def _tell_start(self) -> None:
-        """Not while the script may yet turn out to be elastic."""
+        """Record the event of this start once, but not while the script may yet turn out to be elastic."""
         ranks = list(self._ranks)
         if self._has_told_start or any(rank.restart_at_s is not None for rank in ranks):
             return
@@ -184,7 +188,7 @@ class ScriptSteps:
         )
 
     def tell_stop(self, end: ScriptEnd, *, failed_t: float | None = None, error: str = "") -> None:
-        """Of a restart once; the end of the job may follow it."""
+        """Record the event that this start has stopped; a restart only once, though the job's end may follow it."""
         if self._has_told_start and not (end is ScriptEnd.RESTART and self._has_told_stop):
             self._has_told_stop = True
             start = self._record_at_start.start

@@ -64,7 +64,7 @@ class StallMeter:
         self.progressed_at = now
 
     def add(self, now: float, samples: Mapping[int, Sample]) -> Stall | None:
-        """`samples`: by rank, of the processes that live."""
+        """Take new samples of the living processes, by rank, and return the stall that they show, if any."""
         counts = _counts(samples)
         if counts != _counts(self._samples) or not counts or not all(counts.values()):
             self._longest_pause_s = max(self._longest_pause_s, now - self.progressed_at)
@@ -79,7 +79,7 @@ class StallMeter:
 
     @property
     def ranks_behind(self) -> list[int]:
-        """Those that have begun the fewest collectives."""
+        """The ranks that have begun the fewest collectives."""
         counts = _counts(self._samples)
         return [rank for rank, count in counts.items() if count == min(counts.values())]
 
@@ -104,7 +104,7 @@ def _counts(samples: Mapping[int, Sample]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """Where one process of a script that hangs is."""
+    """The place in its script at which one process of a hanging script is."""
 
     rank: int
     pid: int
@@ -117,7 +117,10 @@ class Position:
 
 
 def positions_of(pids: Mapping[int, int]) -> list[Position]:
-    """`pids`: by rank. Those that have begun the fewest collectives come first, as the others wait for them."""
+    """Return where each process is, given the pids by rank.
+
+    Processes that have begun the fewest collectives come first, as the others wait for them.
+    """
     positions = [
         Position(rank=rank, pid=pid, collectives=collectives.count_of(pid), stacks=collectives.stacks_of(pid))
         for rank, pid in pids.items()
@@ -126,7 +129,10 @@ def positions_of(pids: Mapping[int, int]) -> list[Position]:
 
 
 def describe(positions: Sequence[Position]) -> str:
-    """Such as `rank 1 is at train.py:41 in load, having begun 16 collectives; ranks 0, 2 are at ...`."""
+    """Return a text that says at which lines the ranks are.
+
+    An example is `rank 1 is at train.py:41 in load, having begun 16 collectives; ranks 0, 2 are at ...`.
+    """
     return "; ".join(itertools.islice(_describe_groups(positions), LINES_MAX))
 
 
@@ -138,7 +144,7 @@ def _describe_groups(positions: Sequence[Position]) -> Iterator[str]:
 
 
 def stacks_file(start: int, positions: Sequence[Position]) -> SaveStacks:
-    """Of one node, in the `start`-th start of all processes."""
+    """Return the name and text of the file with one node's stacks, in the `start`-th start of all processes."""
     first = positions[0]
     sections = [
         stack_text.section(f"rank {at.rank} (pid {at.pid}) has begun {at.collectives} collectives", at.stacks)
@@ -160,7 +166,7 @@ class HangWatch:
         self._others_save = Deadline(0.0)
 
     def stall(self, pids: Mapping[int, int]) -> Stall | None:
-        """What to announce; `pids`: by rank."""
+        """Sample the processes if that is due, and return the stall to announce, if any. `pids` are by rank."""
         now = SYSTEM.monotonic()
         if self._service.timeouts.hang_factor and now - self._meter.sampled_at >= collectives.INTERVAL_S:
             self._stall = self._meter.add(now, {rank: sample_of(pid) for rank, pid in pids.items()})

@@ -20,7 +20,7 @@ from elaswave.run.run_folder import current_run_folder
 
 
 def _file_name(words: Sequence[str]) -> str:
-    """One job of Slurm may run several commands."""
+    """Return the name of the record's file for this command, as one job of Slurm may run several commands."""
     digest = hashlib.sha256(json.dumps([os.environ.get("SLURM_JOB_ID"), *words]).encode()).hexdigest()
     return f"resume-{digest[:12]}.json"
 
@@ -48,7 +48,7 @@ def of_this_run(words: Sequence[str]) -> ResumeRecord | None:
 
 
 def first_record(words: Sequence[str]) -> ResumeRecord:
-    """That with which a job begins."""
+    """Return the record with which a job begins: an empty one, unless Slurm has requeued the job."""
     folder = current_run_folder()
     if folder is None or "SLURM_JOB_ID" not in os.environ or os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         return ResumeRecord()
@@ -61,7 +61,10 @@ def first_record(words: Sequence[str]) -> ResumeRecord:
 
 
 def _newest_before(folder: Path, file_name: str) -> ResumeRecord:
-    """A node that joins late learns of this run from the others."""
+    """Return the newest record of the earlier runs, prepared for the next start.
+
+    This run's folder is left out: a node that joins late learns of this run from the others.
+    """
     earlier = (run / file_name for run in folder.parent.iterdir() if run.resolve() != folder.resolve())
     records = map(resumes.for_next_start, filter(None, map(_read, earlier)))
     return max(records, key=lambda record: record.order, default=ResumeRecord())

@@ -35,7 +35,10 @@ _thread: threading.Thread | None = None
 
 
 def watch() -> None:
-    """In a worker, before it creates a process group. With a torch that has no such count, nothing is published."""
+    """Start the thread that publishes this worker's count of collectives, before it creates a process group.
+
+    With a torch that has no such count, nothing is published.
+    """
     global _thread
     if _thread is not None or COLLECTIVE_COUNT.problem():
         return
@@ -48,7 +51,7 @@ def watch() -> None:
 
     @atexit.register
     def stop() -> None:
-        """A thread that returns from torch's C++ while Python shuts down would abort the process."""
+        """Stop the thread at exit: if it returned from torch's C++ while Python shuts down, the process would abort."""
         stopping.set()
         thread.join(INTERVAL_S)
 
@@ -63,7 +66,10 @@ def _publish(descriptor: int, stopping: threading.Event) -> None:
 
 
 def _count() -> int:
-    """In all groups of this process; 0 before the first collective, and after `destroy_process_group`."""
+    """Return how many collectives this process has begun in all its groups.
+
+    That is 0 before the first collective, and after `destroy_process_group`.
+    """
     c10d: Any = sys.modules["torch.distributed.distributed_c10d"]
     count = 0
     for group in list(c10d._world.pg_map):
@@ -73,12 +79,12 @@ def _count() -> int:
 
 
 def count_of(pid: int) -> int:
-    """In the agent: how many collectives a worker has begun; 0 if it tells none."""
+    """Return how many collectives a worker has begun, or 0 if it publishes no count. The agent calls this."""
     return _record_of(pid)[0]
 
 
 def stacks_of(pid: int) -> str:
-    """In the agent: the stacks of a worker that begins no collectives."""
+    """Return the stacks of a worker that begins no collectives. The agent calls this."""
     return stacks.read(pid, SYSTEM.monotonic() - _record_of(pid)[1] >= SILENT_S)
 
 

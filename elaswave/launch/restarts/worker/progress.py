@@ -32,12 +32,15 @@ TAIL_BYTES = 1 << 16  # the end of a file of `torch.save` has the checksums of i
 
 
 def variables(began_before_s: float, begins_s: float) -> dict[str, str]:
-    """What makes the workers of a round `watch`."""
+    """Return the environment variable that makes the workers of a round `watch` the files that they read."""
     return {ROUND_BEFORE: f"{began_before_s} {begins_s}"}
 
 
 def watch() -> None:
-    """In a worker, before its script begins."""
+    """Post a digest of each file that this worker reads and the round before has written, if the agent asks so.
+
+    Call this before the script begins.
+    """
     if not (times := os.environ.pop(ROUND_BEFORE, "")):
         return
     first_s, last_s = map(float, times.split())
@@ -64,5 +67,5 @@ def _digest_of(path: str, size: int) -> str:
 
 
 def snapshots_read(mailboxes: Iterable[Mailbox]) -> set[str]:
-    """Digests of the files that the workers with these mailboxes have read, and the round before had written."""
+    """Return the digests of the files that these workers have read, and that the round before had written."""
     return {digest for worker_mailbox in mailboxes for digest in worker_mailbox.facts(Topic.SNAPSHOT_READ)}

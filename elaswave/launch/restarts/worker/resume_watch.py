@@ -1,4 +1,4 @@
-"""On rank 0: notes the script's checkpoints, and stops a restarted script that has not loaded one; see `resumes`.
+"""Notes the script's checkpoints on rank 0, and stops a restarted script that has not loaded one; see `resumes`.
 
 A save begins with `optimizer.state_dict()`, or with a `torch.save` of the weights. It has ended when one file has both
 the weights and the optimizer's state, or when the next step is taken.
@@ -78,6 +78,10 @@ class ResumeWatch:
         self._steps_taken = steps_taken
 
     def _judge(self, fingerprint: Fingerprint, t: float, *, may_load_later: bool) -> None:
+        """Decide whether this start has resumed, and post the verdict; stop a script that has ignored its checkpoint.
+
+        With `may_load_later`, a script that hasn't loaded its checkpoint gets no verdict yet.
+        """
         verdict, step = resumes.judge(self._record, fingerprint, self._steps_taken)
         record = replace(self._record, warm_up_steps=self._steps_taken, first_step_t=t)
         # A script that has taken steps without a verdict began without its checkpoint.
@@ -118,7 +122,7 @@ class ResumeWatch:
 
     @contextlib.contextmanager
     def saving(self, content: object) -> Iterator[None]:
-        """Around a `torch.save` to a file."""
+        """Watch a `torch.save` to a file in this context, and confirm the checkpoint if the file is a whole one."""
         is_whole_checkpoint = False
         with contextlib.suppress(*UNREADABLE):
             is_whole_checkpoint = self._before_save(content)
@@ -132,6 +136,7 @@ class ResumeWatch:
             self._post(resumes.confirmed(self._record))
 
     def _before_save(self, content: object) -> bool:
+        """Note a save that has the trained weights; return whether it also has the optimizer's state."""
         optimizer = self._optimizer()
         if optimizer is None or threading.get_ident() != self._training_thread:  # the weights may be changing
             return False
@@ -150,7 +155,10 @@ class ResumeWatch:
     # -- files that are replaced before it is known whether the script has resumed -----------------------------
 
     def keep_until_resumed(self, target: Path, is_overwritten: bool) -> None:
-        """A script may save before its first step, and so replace its checkpoint by its initial weights."""
+        """Keep the content of a file that is about to be replaced, until it is known that the script has resumed.
+
+        A script may save before its first step, and so replace its checkpoint by its initial weights.
+        """
         record = self._record
         if record.is_training or not record.checkpoints or not self._is_checked:
             return

@@ -19,7 +19,10 @@ from elaswave.run.run_folder import current_run_folder
 
 
 def install(board_path: str) -> None:
-    """Call this before the script's first line. Nothing of it acts once the script has become elastic."""
+    """Add the script's resume arguments, and watch its steps and saves once it imports torch.
+
+    Call this before the script's first line. Nothing of it acts once the script has become elastic.
+    """
     if not marks.is_plain() or is_spare() or seal.is_sealed():
         return
     board = Board.open(board_path)

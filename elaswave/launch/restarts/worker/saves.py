@@ -66,7 +66,7 @@ class Saver:
                     write(file)
 
     def _save_staged(self, path: str, write: Callable[[Any], None], watch: ResumeWatch | None) -> bool:
-        """False if the file has to be written in place."""
+        """Write a file beside its place, then rename it; return False if it has to be written in place."""
         if (target := target_of(path)) is None:
             return False
         is_only_writer = os.getpid() == self._pid and all(busy != str(target) for busy, _ in self._running)

@@ -27,7 +27,10 @@ Call = tuple[int, int]
 
 
 class StepCounter:
-    """In the first process of each node, so that the count outlives any node; only rank 0 has a `watch`."""
+    """Counts the script's optimizer steps, and posts the count on the board; only rank 0 has a `watch`.
+
+    It runs in the first process of each node, so that the count outlives any node.
+    """
 
     def __init__(self, board: Board, watch: ResumeWatch | None) -> None:
         self._board = board
