@@ -34,7 +34,7 @@ AUXILIARY_LOSS_CHANGES = (
 
 
 def stored_position(folder: str | Path) -> dict[str, Any]:
-    """Empty for a checkpoint of plain Automodel."""
+    """Return the job's position that a checkpoint has stored; empty for a checkpoint of plain Automodel."""
     path = Path(folder, POSITION_FILE)
     if not path.exists():
         return {}
@@ -43,7 +43,7 @@ def stored_position(folder: str | Path) -> dict[str, Any]:
 
 
 def resumes_elastic_run(config: Any) -> bool:
-    """Whether the recipe will load a checkpoint of which plain Automodel could load only the weights."""
+    """Return whether the recipe will load a checkpoint of which plain Automodel could load only the weights."""
     if not config.get("checkpoint.enabled", True):
         return False
     folder = config.get("checkpoint.checkpoint_dir") or CheckpointingConfig.checkpoint_dir
@@ -54,7 +54,10 @@ def resumes_elastic_run(config: Any) -> bool:
 
 @torch.no_grad()
 def _take_adapter(model: torch.nn.Module, whole_weights: dict[str, torch.Tensor], **_: Any) -> None:
-    """Each worker copies its rows: torch can't distribute experts among groups that don't divide them."""
+    """Load an adapter's unsharded weights, of which each worker copies its local shard.
+
+    torch can't distribute experts among groups that don't divide them.
+    """
     for name, parameter in model.named_parameters():
         if (whole := whole_weights.get(canonical_parameter_fqn(name))) is not None:
             parameter.copy_(whole)
@@ -81,7 +84,12 @@ class Checkpoints:
         self.position = dict[str, Any]()
 
     def load(self, load: Callable[[], None]) -> None:
-        """`load` calls `read_position` if it finds a checkpoint, before it reads the weights."""
+        """Run Automodel's `load`, with the patches that fit a checkpoint to this worker's local shards.
+
+        `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
+
+        `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
+        """
         template = self._runtime.for_shapes(ModelState.state_dict)  # that of an adapter gathers
         with ExitStack() as patches:
             patches.enter_context(self._whole_experts(is_saved=False))
@@ -98,7 +106,10 @@ class Checkpoints:
             self._recipe.checkpointer.moe_mesh = self._moe_mesh
 
     def notice(self, *, has_auxiliary_loss: bool) -> str:
-        """Empty if the run that has written the loaded checkpoint would have continued with the same bits."""
+        """Return a notice if this run's numbers differ from those of the run that has written the loaded checkpoint.
+
+        It is empty if that run would have continued with the same bits.
+        """
         if not self.position:
             return ""
         if has_auxiliary_loss and self._stored_degree is None:
@@ -107,7 +118,10 @@ class Checkpoints:
 
     @property
     def _moe_mesh(self) -> Any:
-        """An adapter is stored whole. With a mesh, its optimizer would get other keys than without one."""
+        """The experts' mesh for the checkpointer; None with an adapter, which is stored unsharded.
+
+        With a mesh, the adapter's optimizer would get other keys than without one.
+        """
         return None if self._recipe.peft_config else self._recipe.moe_mesh
 
     def _whole_experts(self, *, is_saved: bool) -> Any:
@@ -116,12 +130,12 @@ class Checkpoints:
         return self._parallelism.as_one_group(is_saved=is_saved)
 
     def save(self, validation_losses: dict[str, float]) -> None:
-        """A step that is repeated may have done so already."""
+        """Write the checkpoint of the present step, unless this run has done so already, as in a repeated step."""
         if not self._job.on_main(lambda: self._is_complete and stored_position(self._folder).get("run") == self._run):
             self._runtime.write_together(partial(self._write, validation_losses))
 
     def save_at_stop(self) -> str:
-        """Returns how to resume."""
+        """Save the last step unless it has a checkpoint, and return the text that tells the user how to resume."""
         schedule = self._recipe.step_scheduler
         schedule.step = self._job.step - 1  # a new worker has taken no step yet
         schedule.epoch = schedule.step // schedule.epoch_len
@@ -156,6 +170,7 @@ class Checkpoints:
             recipe.save_checkpoint(schedule.epoch, schedule.step, *losses, best_metric_key=recipe.best_metric_key)
 
     def _publish_if_whole(self, publish: Any, path: str, **options: Any) -> None:
+        """Add the job's position to a checkpoint and publish it, after confirming that no worker has failed."""
         self._runtime.confirm_workers()
         if dist.get_rank() == 0:
             self._runtime.confirm_owner()

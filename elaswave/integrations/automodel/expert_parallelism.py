@@ -26,7 +26,9 @@ REPLICAS, SHARDS, EXPERTS = "dp_replicate", "ep_shard", "ep"
 
 
 class ExpertParallelism:
-    """Automodel's own code divides the experts among the workers of a group, and sends the tokens.
+    """Shards the experts across the model-parallel groups.
+
+    Automodel's own code divides the experts among the workers of a group, and sends the tokens.
 
     Attributes:
         group_mesh: of this worker's group.
@@ -40,7 +42,10 @@ class ExpertParallelism:
         self._experts = list[nn.Module]()
 
     def shard(self, model: Any, setup: Any) -> None:
-        """Call it before the optimizer is built. `setup`: Automodel's `DistributedSetup`."""
+        """Shard the experts of a loaded model across the groups; call this before the optimizer is built.
+
+        `setup` is Automodel's `DistributedSetup`.
+        """
         if hasattr(model, "_nemo_prepare_model_owned_dtensors"):
             reason = "shards some weights by itself, which is not elastic"
             raise NotElastic("model", type(model).__name__, reason, "set ELASWAVE_OWN_PROCESSES=1")
@@ -66,7 +71,10 @@ class ExpertParallelism:
 
     @contextmanager
     def as_one_group(self, *, is_saved: bool) -> Iterator[None]:
-        """In this context the model's `state_dict` has all experts that a worker computes, and so has a loaded one."""
+        """Make the model save and load its experts as if there were a single group, in this context.
+
+        Its `state_dict` then has all experts that a worker computes, and so has a loaded one.
+        """
         with ExitStack() as hooks:
             for module in self._experts:
                 whole = WholeExperts(self.group_mesh, gathers=is_saved)
@@ -76,7 +84,10 @@ class ExpertParallelism:
 
 
 class WholeExperts:
-    """The hooks for one layer's experts. A worker that loads needs no others: it reads all, and keeps its rows."""
+    """The `state_dict` hooks for one layer's experts.
+
+    A worker that loads needs no others: it reads all its experts, and keeps its local shard.
+    """
 
     def __init__(self, group_mesh: Any, *, gathers: bool) -> None:
         self._group_mesh = group_mesh
@@ -85,6 +96,7 @@ class WholeExperts:
 
     @torch.no_grad()
     def show(self, module: Any, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        """Put all experts that this worker computes into a `state_dict`, in place of its local shards."""
         for name, weights in module.named_parameters():
             if name not in self._shown:
                 self._shown[name] = DTensor.from_local(self._whole(weights), self._group_mesh, [Shard(0)])
@@ -92,6 +104,7 @@ class WholeExperts:
 
     @torch.no_grad()
     def take(self, module: Any, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        """Copy this worker's local shards out of the experts in a `state_dict` that is being loaded."""
         for name, weights in module.named_parameters():
             whole = state.get(prefix + name, self._shown.pop(name, None))
             if whole is not None:
@@ -101,6 +114,10 @@ class WholeExperts:
                 state[prefix + name] = weights
 
     def _whole(self, weights: DTensor) -> torch.Tensor:
+        """Return one tensor for all experts that this worker computes.
+
+        Without `gathers`, only the rows of its local shard are filled.
+        """
         rows = weights.to_local().detach()
         group = weights.device_mesh.get_group(SHARDS)
         if group.size() == 1:
@@ -114,7 +131,7 @@ class WholeExperts:
         return padded[: len(weights) // self._group_mesh.size()]
 
     def _width(self, weights: DTensor) -> int:
-        """The rows of the largest shard."""
+        """Return the number of rows of the largest shard."""
         return -(-len(weights) // (self._group_mesh.size() * weights.device_mesh.get_group(SHARDS).size()))
 
     def _first_row(self, weights: DTensor) -> int:
@@ -122,6 +139,9 @@ class WholeExperts:
 
 
 def _keep_bias_plain(gate: Any) -> None:
-    """As a DTensor, its update would sum the tokens of all workers, which the job has done by then."""
+    """Replace a router's bias by a plain tensor.
+
+    As a DTensor, its update would sum the tokens of all workers, which the job has done by then.
+    """
     if isinstance(bias := getattr(gate, "e_score_correction_bias", None), DTensor):
         gate.e_score_correction_bias = bias.to_local()

@@ -28,7 +28,10 @@ AUTOMODEL_EXPERTS = Patch(
 
 
 def dispatch_by_torch(config: Any) -> None:
-    """Call it before the model is built."""
+    """Make Automodel send tokens by torch's dispatcher, and store experts by FSDP2's shards.
+
+    Call this before the model is built.
+    """
     AUTOMODEL_EXPERTS.check()
     if config.get("model.backend.dispatcher"):
         config.set_by_dotted("model.backend.dispatcher", "torch")
@@ -37,12 +40,15 @@ def dispatch_by_torch(config: Any) -> None:
 
 
 def scale_auxiliary_losses(factor: float) -> None:
-    """They inject their own gradients, whatever the backward pass has begun with."""
+    """Set the factor for the gradients of the routers' auxiliary losses.
+
+    These losses inject their own gradients, whatever the backward pass has begun with.
+    """
     MoEAuxLossAutoScaler.main_loss_backward_scale = torch.tensor(factor)
 
 
 def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, int]:
-    """This worker's weights, the number of its first expert, and that behind its last one."""
+    """Return this worker's local shard of the experts, the index of its first expert, and that behind its last one."""
     if not isinstance(weights, DTensor):
         return weights, 0, count
     numbers = part_of(torch.arange(count), weights).tolist() or [count]
@@ -64,6 +70,7 @@ class Routers:
         self._gates = [gate for gate in gates if gate.bias_update_factor > 0]
 
     def end_batch(self, step: Step) -> None:
+        """Hand the routers' token counts of a batch to the step, and reset them."""
         if self._gates:
             step.collect([gate._cumulative_expert_load for gate in self._gates])
         for gate in self._gates:

@@ -75,7 +75,10 @@ AUTOMODEL_RECIPE.check()
 
 
 def _draw_adapters(model: nn.Module, method: str) -> None:
-    """Some models have drawn for their shards before, so the generator's state depends on the workers."""
+    """Initialize the adapters from a freshly seeded generator.
+
+    Some models have drawn for their shards before, so the generator's state depends on the workers.
+    """
     torch.manual_seed(torch.initial_seed())
     _init_peft_adapters(model, method)
 
@@ -92,7 +95,7 @@ SAME_MODEL_EVERYWHERE = {
 
 
 class Recipe(PlainRecipe):
-    """Survives the failure of workers."""
+    """Automodel's recipe for fine-tuning language models, changed to survive the failure of workers."""
 
     def setup(self) -> None:
         self._runtime = ShardedRuntime.join("Automodel", training=Training(seed=self.cfg.get("seed", 42)))
@@ -191,7 +194,7 @@ class Recipe(PlainRecipe):
             self._routers.update(step)
 
     def _clip_gradients(self) -> torch.Tensor:
-        """Returns their norm; Automodel's own depends on the shards."""
+        """Clip the gradients, and return their norm. Automodel's own norm would depend on the shards."""
         try:
             train_ft.synchronize_tp_replica_gradients(self.model_parts, self.device_mesh)
         except RuntimeError:  # it checks what its collectives return, which is worthless after a failure
@@ -208,9 +211,10 @@ class Recipe(PlainRecipe):
         return train_ft._count_label_tokens(batch["labels"], train_ft._get_loss_ignore_index(self.loss_fn))
 
     def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool, mean_labels: float | None = None) -> None:
-        """The mean loss of a batch, weighed by its labels: that is Automodel's sum over all, divided by all labels.
+        """Compute the mean loss of a batch, weighed by its labels, and in training its gradients.
 
-        An auxiliary loss counts alike in all batches. So then they weigh the same, and divide by their `mean_labels`.
+        That gives Automodel's sum over all batches, divided by all labels. An auxiliary loss counts alike in all
+        batches. So then they weigh the same, and divide by their `mean_labels`.
         """
         labels = batch["labels"]
         count = self._count_labels(batch)
@@ -225,6 +229,7 @@ class Recipe(PlainRecipe):
         shared.log(loss=losses[0])
 
     def _end_step(self, step: Step, validation_loaders: dict[str, DataLoader[Any]]) -> None:
+        """Log a step's metrics, then validate and save a checkpoint if these are due."""
         schedule = self.step_scheduler
         self._follow_main_worker()
         self.log_train_metrics(self._sample(loss=_loss_of(step), grad_norm=float(self._norm), **self._speed(step)))
@@ -262,7 +267,7 @@ class Recipe(PlainRecipe):
         return MetricsSample(step=self.step_scheduler.step, epoch=self.step_scheduler.epoch, metrics=metrics)
 
     def _speed(self, step: Step) -> dict[str, Any]:
-        """Per device, of those that there are now."""
+        """Return the throughput metrics of a step; those per device count the present workers."""
         began_s, self.timestamp = self.timestamp, SYSTEM.monotonic()
         seconds = self.timestamp - began_s
         workers = dist.get_world_size()
@@ -278,7 +283,10 @@ class Recipe(PlainRecipe):
         }
 
     def _follow_main_worker(self) -> None:
-        """Any worker may become the main one, which is torch's rank 0."""
+        """Let the present main worker write the logs, and open the trackers there.
+
+        Any worker may become the main one, which is torch's rank 0.
+        """
         config = self.cfg
         is_main = self.dist_env.is_main = dist.get_rank() == 0
         for logger in self._file_loggers:
@@ -299,12 +307,15 @@ class Recipe(PlainRecipe):
 
 
 def _loss_of(shared: Any) -> float:
-    """As Automodel's, 0 without any labels."""
+    """Return the mean loss of a step or an evaluation; 0 without any labels, as in Automodel."""
     return shared["loss"] if shared.total("labels") else 0.0
 
 
 def _for_job(loader: Any) -> DataLoader[Any]:
-    """The same batches; a job refuses a `DistributedSampler` that it sees, though this one is for a single rank."""
+    """Return a plain `DataLoader` with the same batches; raise NotElastic for an iterable data set.
+
+    A job refuses a `DistributedSampler` that it sees, though this loader's is for a single rank.
+    """
     if isinstance(loader.dataset, IterableDataset):
         reason = "is iterable, which is not elastic with NeMo Automodel"
         raise NotElastic("dataset", type(loader.dataset).__name__, reason, "set ELASWAVE_OWN_PROCESSES=1")
@@ -314,20 +325,24 @@ def _for_job(loader: Any) -> DataLoader[Any]:
 
 
 def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:
-    """Automodel's collator changes samples that data sets cache, so it would matter who has read them before."""
+    """Collate shallow copies of the samples.
+
+    Automodel's collator changes samples that data sets cache, so it would matter who has read them before.
+    """
     return collate([copy.copy(sample) for sample in samples])
 
 
 def _is_shown(_: RankFilter, record: logging.LogRecord) -> bool:
-    """Automodel's filter turns all logging off for good, also on a worker that becomes the main one.
+    """Return whether a log record is shown: always if it is elaswave's, and otherwise only on the present rank 0.
 
-    It sits on elaswave's loggers, too, which choose themselves who speaks.
+    This replaces Automodel's filter, which turns all logging off for good, also on a worker that becomes the main one.
+    That filter sits on elaswave's loggers, too, which choose themselves who speaks.
     """
     return record.name.startswith(log.name) or not dist.is_initialized() or dist.get_rank() == 0
 
 
 def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:
-    """The elastic recipe, if it can do all that is asked for."""
+    """Create the elastic recipe if it can do all that the config asks for; otherwise warn, and create Automodel's."""
     config = next(iter((*arguments, *options.values())), None)
     refused = ", ".join(settings.refusals(config)) if kind is PlainRecipe else f"the recipe {kind.__name__}"
     if refused and starts_as_main():

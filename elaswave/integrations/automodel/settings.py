@@ -35,7 +35,7 @@ JOINT_AXES = {"dp": AXES[1:3], "dp_shard_cp": AXES[2:4], "dp_cp": AXES[1:4]}
 
 
 def refusals(config: Any) -> Iterator[str]:
-    """Names what keeps a recipe from being elastic."""
+    """Yield the name of each thing in a config that keeps its recipe from being elastic."""
     yield from (f"{key} = {config.get(key)}" for key in DEGREES if (config.get(key) or 1) > 1)
     yield from (key for key in FEATURES if config.get(key))
     for key, accepted in CHOICES.items():
@@ -62,18 +62,22 @@ def refusals(config: Any) -> Iterator[str]:
 
 
 def _dispatcher_with_kernels(config: Any) -> str:
-    """Such as DeepEP, which can't be aborted; empty if no tokens travel by one."""
+    """Return the name of a dispatcher that sends tokens by its own kernels; empty if no tokens travel by one.
+
+    Such kernels, as those of DeepEP, can't be aborted.
+    """
     dispatcher = config.get("model.backend.dispatcher") or BackendConfig.dispatcher
     return dispatcher if dispatcher != "torch" and expert_parallel_degree(config) > 1 else ""
 
 
 def expert_parallel_degree(config: Any) -> int:
+    """Return the config's `ep_size`, or 1 if that doesn't divide the number of initial workers."""
     degree = config.get("distributed.ep_size") or 1
     return 1 if initial_workers() % degree else degree
 
 
 def changes(config: Any) -> Iterator[str]:
-    """What users must know to differ from plain Automodel."""
+    """Yield a text for each difference from plain Automodel that users must know."""
     if config.get("checkpoint.is_async"):
         yield "checkpoints are written synchronously"
     if (degree := config.get("distributed.ep_size") or 1) != expert_parallel_degree(config):
@@ -83,13 +87,13 @@ def changes(config: Any) -> Iterator[str]:
 
 
 def deals_out_samples(config: Any) -> bool:
-    """Whether plain Automodel would give a batch samples that don't follow each other."""
+    """Return whether plain Automodel would give a batch samples that don't follow each other."""
     ranks = initial_workers() // (config.get("distributed.tp_size") or 1)
     return ranks > 1 and (config.get("step_scheduler.local_batch_size") or 1) > 1
 
 
 def present_grid(config: Any) -> Grid:
-    """With as many shards as there are workers for."""
+    """Return the config's grid, fitted to the present workers: it has as many shards as there are workers for."""
     given = parse_distributed_section(config.distributed.to_dict())
     workers = dist.get_world_size()
     group = Grid.of_one_group(given["tp_size"], 1, expert_parallel_degree(config))
@@ -102,7 +106,7 @@ def present_grid(config: Any) -> Grid:
 
 
 def distributed_setup(config: Any, grid: Grid, device: torch.device, moe_mesh: DeviceMesh | None) -> DistributedSetup:
-    """As Automodel's own, but for the present workers."""
+    """Build a `DistributedSetup` like Automodel's own, but with a mesh of the present workers."""
     given = parse_distributed_section(config.distributed.to_dict())
     shape = 1, grid.replicas, grid.shards * grid.batches, 1, grid.tensor
     mesh = init_device_mesh(device.type, shape, mesh_dim_names=AXES)
