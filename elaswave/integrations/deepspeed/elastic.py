@@ -95,7 +95,7 @@ class Job(Handle):
 
     @property
     def batch(self) -> Batch | None:
-        """Sizes of a step."""
+        """The batch sizes of a step."""
         return self._training.batch
 
     def attempts(self) -> Iterator["Attempt"]:
@@ -145,5 +145,5 @@ class Attempt:
 
     @property
     def loss(self) -> float:
-        """Mean over the micro-batches of the committed step; the same on every worker."""
+        """The mean loss over the micro-batches of the committed step; the same on every worker."""
         return self._training.member.loss

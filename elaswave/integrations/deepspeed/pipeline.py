@@ -36,17 +36,21 @@ class Pipeline:
         self._loss_fn = loss_fn
 
     def layers(self) -> list[nn.Module | LayerSpec]:
-        """The layers in order, with dropout keyed by sample. Modules stay modules, as each worker has made its own."""
+        """Return the layers in order, with dropout keyed by sample.
+
+        Modules stay modules, as each worker has made its own.
+        """
         return [
             _build_layer(number, entry) if isinstance(entry, nn.Module) else self._spec(number, entry)
             for number, entry in enumerate(self._layers)
         ]
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        """Sum of the loss over all targets, so that micro-batches can be added."""
+        """Return the sum of the loss over all targets, so that micro-batches can be added."""
         return self._loss_fn(output, targets) * targets.numel()
 
     def _spec(self, number: int, entry: Any) -> LayerSpec:
+        """Return ElasWave's `LayerSpec` for an entry, with the name and the ties that DeepSpeed gives it."""
         key = getattr(entry, "key", None)
         if key is None:
             return LayerSpec(partial(_build_layer, number, entry), name=str(number))
