@@ -22,11 +22,13 @@ class _Attribute:
 
 
 def add_attribute(kind: type, name: str, owners: Container[Any], value_of: Callable[[Any], Any]) -> None:
-    """Only the `owners` have it, and an attribute of their own takes precedence."""
+    """Add a computed attribute to a class, which only the `owners` have; an attribute of their own takes precedence."""
     setattr(kind, name, _Attribute(name, owners, value_of))
 
 
 def refuse_call(name: str, _owner: Any = None) -> Callable[..., NoReturn]:
+    """Return a function that raises NotElastic, in place of DeepSpeed's function of this name."""
+
     def refuse(*_: Any, **__: Any) -> NoReturn:
         raise NotElastic("deepspeed", name, *NOT_OFFERED)
 

@@ -30,7 +30,7 @@ SHARDED_EXPORTS = Patch(
 
 
 def prepare_exports(model: nn.Module, job: Job) -> None:
-    """A model has been sharded: from now on, these methods of it and of its parts act for all workers together."""
+    """Make `save_pretrained` and `merge_and_unload` of a sharded model and its parts act for all workers together."""
     SHARDED_EXPORTS.check()
     for module in _modules_with("save_pretrained", model):
         task = JointTask("save_pretrained", partial(write_whole_model, job, module, lambda: None))
@@ -48,9 +48,10 @@ def write_whole_model(
     in_bf16: bool = False,
     with_base: bool = False,
 ) -> None:
-    """All workers gather the weights; the main worker calls `write`, for which `state_dict()` has whole ones.
+    """Gather the weights with all workers, and call `write` on the main one, where `state_dict()` is then unsharded.
 
-    It lacks the sharded weights that PEFT doesn't save, unless `with_base`, and all without `has_weights`.
+    That `state_dict()` lacks the sharded weights that PEFT doesn't save, unless `with_base`. Without `has_weights` it
+    lacks all sharded weights.
     """
     _reshard(job)
     wanted = model.parameters() if with_base else saved_parameters(model)
@@ -67,12 +68,18 @@ def write_whole_model(
 
 
 def has_adapters(model: Any) -> bool:
-    """Whether its `save_pretrained` writes only these. The model within a PeftModel has a `peft_config`, too."""
+    """Return whether a model has PEFT adapters, so that its `save_pretrained` writes only these.
+
+    The model within a PeftModel has a `peft_config`, too, but doesn't count.
+    """
     return hasattr(type(model), "peft_config") or getattr(model, "_hf_peft_config_loaded", False)
 
 
 def saved_parameters(model: Any) -> list[nn.Parameter]:
-    """Those that `save_pretrained` may read. PEFT selects those of all adapters, among stand-ins without memory."""
+    """Return the parameters that a model's `save_pretrained` may read.
+
+    With adapters, PEFT selects those of all adapters, among stand-ins without memory.
+    """
     if not has_adapters(model):
         return [*model.parameters()]
     from peft import get_peft_model_state_dict
@@ -95,6 +102,7 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
 
 
 def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **options: Any) -> None:
+    """Call a sharded model's own `save_pretrained`, on the main worker with gathered weights if it needs those."""
     save = type(model).save_pretrained
     state = signature(save).bind(model, *args, **options).arguments.get("state_dict", options.get("state_dict"))
     if options.get("distributed_checkpoint"):  # each worker writes its shards
@@ -123,6 +131,7 @@ def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> An
 
 
 def _check_all_call(job: Job, method: str) -> None:
+    """Raise LaunchError unless all workers call `method` here."""
     try:
         job.on_main(lambda: None)
     except LaunchError as error:
@@ -131,7 +140,7 @@ def _check_all_call(job: Job, method: str) -> None:
 
 
 def _reshard(job: Job) -> None:
-    """After an evaluation, modules may have gathered copies in place of their parameters."""
+    """Put the shards back into the modules, which may have gathered copies in their place after an evaluation."""
     cast(ShardedKept, loop_of(job).kept).reshard()
 
 
@@ -142,7 +151,10 @@ def _modules_with(method: str, model: nn.Module) -> list[nn.Module]:
 def _replace_shards(
     wholes: Mapping[Any, torch.Tensor], model: nn.Module, state: dict[str, Any], prefix: str, _: Any
 ) -> None:
-    """Tied weights become one tensor."""
+    """Replace the shards in a `state_dict` by the unsharded weights in `wholes`, and drop all other shards.
+
+    Tied weights become one tensor.
+    """
     for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if parameter in wholes:
             state[name] = wholes[parameter]

@@ -24,7 +24,7 @@ WITHOUT_EFFECT = {
 
 
 def read_fsdp(config: Mapping[str, Any], words: Iterable[str] = (), source: str = "fsdp_config.") -> Sharding:
-    """Raises ConfigError for what can't be carried out.
+    """Return the sharding that FSDP's options ask for; raise ConfigError for what can't be carried out.
 
     Args:
         config: with or without "fsdp_" before the keys; may have those of Accelerate's `ParallelismConfig`, too.
@@ -55,7 +55,10 @@ def read_fsdp(config: Mapping[str, Any], words: Iterable[str] = (), source: str 
 
 
 def _read_strategy(keys: Keys) -> dict[str, Any]:
-    """Either key may name it; `accelerate launch` sets both, one of them to its default."""
+    """Return the fields of `Sharding` for the strategy in `sharding_strategy` or `reshard_after_forward`.
+
+    Either key may name it; `accelerate launch` sets both, one of them to its default.
+    """
     by_value = {
         **STRATEGIES,
         **{word: STRATEGIES["full_shard" if is_on else "shard_grad_op"] for word, is_on in TRUTH.items()},
@@ -71,7 +74,10 @@ def _read_strategy(keys: Keys) -> dict[str, Any]:
 
 
 def _read_replicas(keys: Keys) -> dict[str, Any]:
-    """The number of replicas follows from that of the workers."""
+    """Return the fields of `Sharding` for hybrid sharding, or for tensor and context parallelism.
+
+    The number of replicas follows from that of the workers.
+    """
     replicas = keys.number("dp_replicate_size") or 1
     shard_size = keys.number("dp_shard_size") or 1
     if (size := keys.number("sp_size") or 1) > 1:
@@ -89,7 +95,10 @@ def _read_replicas(keys: Keys) -> dict[str, Any]:
 
 
 def checked_groups(sharding: Sharding, *, asks_for_fsdp: bool) -> Sharding:
-    """Refuses what Accelerate itself can't run, so that an unedited script falls back and gets its message."""
+    """Return the sharding, or raise NotElastic for tensor or context parallelism that Accelerate itself can't run.
+
+    An unedited script then falls back, and gets Accelerate's message.
+    """
     groups = sharding.groups
     if groups is not None and groups.tensor > 1 and (asks_for_fsdp or groups.context > 1):
         reason = "excludes FSDP's plugin and cp_size"
@@ -102,7 +111,7 @@ def checked_groups(sharding: Sharding, *, asks_for_fsdp: bool) -> Sharding:
 
 
 def refuse_groups(options: Mapping[str, Any]) -> None:
-    """Those of a `ParallelismConfig`, beside a config of DeepSpeed."""
+    """Refuse the sequence, tensor or context parallelism of a `ParallelismConfig` beside a config of DeepSpeed."""
     keys = Keys(options, "parallelism_config.")
     for name in ("sp_size", "tp_size", "cp_size"):
         if (size := keys.number(name) or 1) > 1:

@@ -13,18 +13,24 @@ WrapPolicy = Callable[[nn.Module], Callable[[nn.Module], bool]]  # of a model: w
 
 
 def precision_of(policy: Any) -> str | None:
-    """Of a `MixedPrecision` or `MixedPrecisionPolicy`, as `read_fsdp` takes it. Gradients are always summed exactly."""
+    """Return the parameters' precision in a `MixedPrecision` or `MixedPrecisionPolicy`, as `read_fsdp` takes it.
+
+    Gradients are always summed exactly.
+    """
     dtype = getattr(policy, "param_dtype", None)
     return {None: None, torch.float32: "fp32", torch.bfloat16: "bf16"}.get(dtype, str(dtype))
 
 
 def is_offloaded(option: Any) -> bool:
-    """Of a `CPUOffload`, an `OffloadPolicy` or a flag."""
+    """Return whether a `CPUOffload`, an `OffloadPolicy` or a flag asks to offload the parameters."""
     return isinstance(option, CPUOffloadPolicy) or getattr(option, "offload_params", option) is True
 
 
 def wrap_policy_of(policy: Any) -> WrapPolicy:
-    """Of an `auto_wrap_policy`: a `ModuleWrapPolicy`, a `CustomPolicy`, or a function with FSDP1's three arguments."""
+    """Convert an `auto_wrap_policy` into a `WrapPolicy`.
+
+    It may be a `ModuleWrapPolicy`, a `CustomPolicy`, or a function with FSDP1's three arguments.
+    """
     if hasattr(policy, "_run_policy"):
         return lambda model: _without_options(policy._run_policy(model, set(), {})).__contains__
     return lambda model: _chosen_by_function(model, policy).__contains__
@@ -39,7 +45,10 @@ def _without_options(options_by_module: dict[nn.Module, dict[str, Any]]) -> set[
 
 
 def _chosen_by_function(model: nn.Module, policy: Callable[..., bool]) -> set[nn.Module]:
-    """From the leaves up; `nonwrapped_numel` counts the parameters that are in no chosen module yet."""
+    """Return the modules that a policy function of FSDP1 chooses as blocks, from the leaves up.
+
+    `nonwrapped_numel` counts the parameters that are in no chosen module yet.
+    """
     chosen = set[nn.Module]()
 
     def parameters_taken(module: nn.Module) -> int:

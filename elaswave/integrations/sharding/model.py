@@ -39,13 +39,19 @@ input_casts = WeakKeyDictionary[nn.Module, RemovableHandle]()  # of whole models
 
 
 def job_for_sharded_models(seed: int | None) -> Job:
-    """A sharded model needs all workers as long as the script uses it: its job is that of all later sharded ones."""
+    """Return the job of the script's sharded models, joining one for the first of them.
+
+    A sharded model needs all workers as long as the script uses it, so its job is that of all later sharded ones.
+    """
     job = launched.held_job()
     return job if job is not None and job in _meshes else launched.hold_job(None, seed)
 
 
 def mesh_of(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
-    """For all models of a job. The first call, before anything is kept, makes it a job of the sharded engine."""
+    """Return the device mesh that all sharded models of a job share.
+
+    The first call, before anything is kept, makes the job one of the sharded engine.
+    """
     if job not in _meshes:
         _meshes[job] = _open_mesh(job, sharding, device), sharding.groups
     mesh, groups = _meshes[job]
@@ -56,6 +62,7 @@ def mesh_of(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
 
 
 def _open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh:
+    """Create a job's device mesh for its present workers, and tell the user what runs in place of the request."""
     with launched.launcher_variables_restored():  # they tell which shard this worker begins with
         workers = job.mesh().size()
     if starts_as_main() and not successor.is_successor():
@@ -126,6 +133,7 @@ def shard_model(
 
 
 def _keep_whole(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> None:
+    """Shard only a model's master weights, and keep its unsharded weights on each worker, as ZeRO-1 and 2 do."""
     left_out = _unsharded_parameters(model, sharding, mesh)
     add_masters(model, mesh, left_out, bf16=bool(sharding.bf16), offload=sharding.offload)
     for module in model.modules():
@@ -140,7 +148,7 @@ def _inputs_in_bf16(_: nn.Module, args: Any, options: Any) -> Any:
 
 
 def use_masters(optimizers: Iterable[Any]) -> None:
-    """Give optimizers the master weights of the whole parameters that they were made for."""
+    """Give optimizers the master weights of the unsharded parameters that they were made for."""
     for optimizer in optimizers:
         for group in optimizer.param_groups:
             if any(map(master_of, group["params"])) and hasattr(optimizer, "eval"):
@@ -155,14 +163,20 @@ def use_masters(optimizers: Iterable[Any]) -> None:
 
 
 def _like_master(value: Any, master: Any) -> Any:
-    """Some optimizers begin with a state, as Adagrad does."""
+    """Return an entry of an optimizer's state sharded like the master weight, if it has that weight's shape.
+
+    Some optimizers begin with a state, as Adagrad does.
+    """
     if not isinstance(value, torch.Tensor) or value.shape != master.shape:
         return value
     return with_rows(part_of(value, master).to(master.device, master.dtype, copy=True), master)
 
 
 def _shard(module: nn.Module, **options: Any) -> None:
-    """Weights widen block by block, so that the whole model is never in float32."""
+    """Apply `fully_shard` to a module; with mixed precision, first widen its trained weights to float32.
+
+    They widen block by block, so that the whole model is never in float32.
+    """
     if "mp_policy" in options:
         for parameter in module.parameters():
             if parameter.requires_grad and parameter.dtype != torch.float32:
@@ -171,7 +185,7 @@ def _shard(module: nn.Module, **options: Any) -> None:
 
 
 def blocks_of(model: Any, sharding: Sharding, is_block: Callable[[nn.Module], bool] | None = None) -> list[nn.Module]:
-    """The modules that are gathered one at a time, inner ones first.
+    """Return the modules that are gathered one at a time, inner ones first.
 
     The root keeps parameters that several modules share, and the output layer, whose weight fused losses read directly.
     """
@@ -193,6 +207,10 @@ def _count_uses(module: nn.Module) -> Counter[nn.Parameter]:
 
 
 def _wrapping_policy(model: Any, sharding: Sharding) -> Callable[[nn.Module], bool]:
+    """Return a function that tells whether a module is a block, by the wrapping that the script has asked for.
+
+    Without class names from the script or the model, the entries of each `ModuleList` are the blocks.
+    """
     if sharding.wrapping is Wrapping.ROOT_ONLY:
         return lambda _: False
     if sharding.wrapping is Wrapping.BY_SIZE:
@@ -208,7 +226,7 @@ def _wrapping_policy(model: Any, sharding: Sharding) -> Callable[[nn.Module], bo
 
 
 def _modules_by_size(model: nn.Module, min_parameters: int) -> set[nn.Module]:
-    """Those that have so many parameters besides the ones in such modules within them."""
+    """Return the modules that have at least `min_parameters`, not counting those in such modules within them."""
     chosen = set[nn.Module]()
 
     def parameters_left(module: nn.Module) -> int:
@@ -224,7 +242,7 @@ def _modules_by_size(model: nn.Module, min_parameters: int) -> set[nn.Module]:
 
 
 def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh) -> set[nn.Parameter]:
-    """Those of ignored modules, and those that FSDP2 can't gather; they go to the device."""
+    """Return the parameters of ignored modules and those that FSDP2 can't gather, and move them to the device."""
     pattern = sharding.ignored_modules
     ignored = [module for name, module in model.named_modules() if pattern and re.fullmatch(pattern, name)]
     whole = {parameter for module in ignored for parameter in module.parameters()}
@@ -242,7 +260,7 @@ def _can_be_sharded(parameter: nn.Parameter, sharding: Sharding) -> bool:
 
 
 def recompute_activations(module: nn.Module, *, is_offloaded: bool = False) -> None:
-    """Activation checkpointing that leaves the names of parameters as they are."""
+    """Turn activation checkpointing on for a module, leaving the names of its parameters as they are."""
     module.forward = partial(_recomputed, module.forward, is_offloaded)
 
 

@@ -19,7 +19,10 @@ Section = Mapping[str, Any]
 
 @dataclass(frozen=True, kw_only=True)
 class _Warmup:
-    """Fields have DeepSpeed's names and defaults. It counts iterations from -1, so its first two rates are equal."""
+    """The warm-up of DeepSpeed's schedulers, with its names and defaults.
+
+    DeepSpeed counts iterations from -1, so its first two rates are equal.
+    """
 
     warmup_num_steps: int = 1000
     warmup_type: str = "log"
@@ -78,7 +81,7 @@ SCHEDULES = {kind.__name__: kind for kind in (WarmupLR, WarmupDecayLR, WarmupCos
 
 
 class DeepSpeedSchedule(LRScheduler):
-    """Has the learning rates of one of DeepSpeed's schedulers. Its state holds plain values, for `weights_only`."""
+    """A scheduler of torch with the rates of one of DeepSpeed's. Its state holds plain values, for `weights_only`."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, name: str, options: Section) -> None:
         self.name = name
@@ -93,7 +96,9 @@ class DeepSpeedSchedule(LRScheduler):
 def make_optimizer(
     section: Section, parameters: Iterable[torch.Tensor], auto: Section, device_type: str = "cpu"
 ) -> torch.optim.Optimizer:
-    """As in DeepSpeed, all parameters are one group, and Adam is fused on a GPU, where torch's would copy a moment.
+    """Build the optimizer of torch that the `optimizer` section of a DeepSpeed config names.
+
+    As in DeepSpeed, all parameters are one group, and Adam is fused on a GPU, where torch's would copy a moment.
 
     Args:
         auto: by name, such as "lr", what "auto" stands for.
@@ -106,12 +111,15 @@ def make_optimizer(
 
 
 def make_scheduler(section: Section, optimizer: torch.optim.Optimizer, auto: Section) -> LRScheduler:
-    """Step it after each step of the optimizer. `auto`: as for `make_optimizer`, such as "total_num_steps"."""
+    """Build the scheduler that the `scheduler` section names; step it after each step of the optimizer.
+
+    `auto` is as for `make_optimizer`, with names such as "total_num_steps".
+    """
     return DeepSpeedSchedule(optimizer, section["type"], _filled("scheduler", section.get("params", {}), auto))
 
 
 def check_sections(optimizer: Any, scheduler: Any) -> None:
-    """Raises ConfigError for what torch has no counterpart of."""
+    """Raise ConfigError if the `optimizer` or `scheduler` section asks for what torch has no counterpart of."""
     if optimizer is not None:
         name, options = torch_optimizer_of(optimizer)
         _check_names("optimizer", options, [*inspect.signature(getattr(torch.optim, name)).parameters][1:])
@@ -134,6 +142,7 @@ def _check_names(key: str, options: Section, known: list[str]) -> None:
 
 
 def _filled(key: str, options: Section, auto: Section) -> dict[str, Any]:
+    """Return the options with each "auto" replaced by its value in `auto`; raise ConfigError if that has none."""
     for name, value in options.items():
         if value == AUTO and name not in auto:
             raise ConfigError(f"{key}.params.{name}", AUTO, "the framework has no value for it; give a number")

@@ -27,7 +27,7 @@ PARALLELISM_CONFIG = Patch(
 
 
 def grid_for(groups: Groups, workers: int) -> Grid:
-    """For the workers that are there, which may be fewer or more than the script's world size."""
+    """Return the grid for the present workers, which may be fewer or more than the script's world size."""
     degrees = f"tp_size={groups.tensor}, cp_size={groups.context}"
     if groups.world_size != launched.initial_workers():
         reason = f"needs {groups.world_size} processes with its data parallelism, and has {launched.initial_workers()}"
@@ -40,7 +40,10 @@ def grid_for(groups: Groups, workers: int) -> Grid:
 
 
 def open_mesh(groups: Groups, workers: int, device_type: str) -> DeviceMesh:
-    """That of FSDP. Its root has Accelerate's dimensions, and always `dp_shard`, along which the job may grow."""
+    """Create the device mesh for tensor or context parallelism, and return the part of it that FSDP uses.
+
+    Its root has Accelerate's dimensions, and always `dp_shard`, along which the job may grow.
+    """
     PARALLELISM_CONFIG.check()
     grid = grid_for(groups, workers)
     sizes = {"dp_replicate": grid.replicas, "dp_shard": grid.shards, "cp": groups.context, "tp": groups.tensor}
@@ -60,7 +63,10 @@ def open_mesh(groups: Groups, workers: int, device_type: str) -> DeviceMesh:
 
 
 def show_config(accelerator: Any, groups: Groups) -> None:
-    """From now on Accelerate prepares models for it by its own code; the job still shares out the batches."""
+    """Give an accelerator a `ParallelismConfig` for these groups, so that its own code prepares models for them.
+
+    The job still shares out the batches.
+    """
     from accelerate import ParallelismConfig
     from accelerate.utils import TorchContextParallelConfig
 
@@ -79,6 +85,7 @@ def show_config(accelerator: Any, groups: Groups) -> None:
 
 
 def show_mesh(accelerator: Any, of_fsdp: DeviceMesh) -> None:
+    """Give an accelerator the root of FSDP's mesh as its `device_mesh`."""
     root = of_fsdp._get_root_mesh()
     vars(accelerator).pop("_prepare_cp", None)
     accelerator.parallelism_config.device_mesh = root

@@ -60,7 +60,10 @@ _is_saving = False
 
 
 def keep_weights_in_files(sharding: Sharding) -> None:
-    """For the models that are loaded from now on; call it as soon as a script asks for sharding."""
+    """Keep the weights of models that are loaded from here on in files, until a model is sharded.
+
+    Call this as soon as a script asks for sharding.
+    """
     global _awaited
     if sharding.is_tensor_parallel:  # each worker reads only its part
         watch_loading()
@@ -74,7 +77,7 @@ def keep_weights_in_files(sharding: Sharding) -> None:
 
 
 def end_loading() -> None:
-    """A model is being sharded: from now on, weights go where the script puts them."""
+    """Stop moving cast weights to files, as a model is being sharded: they go where the script puts them."""
     global _awaited
     _awaited = None
     if "data" in vars(nn.Parameter):
@@ -83,7 +86,10 @@ def end_loading() -> None:
 
 @cache
 def watch_loading() -> None:
-    """A script may load its model before it makes a framework's objects, when only variables ask for sharding."""
+    """Wrap `from_pretrained` as soon as transformers' models are imported.
+
+    A script may load its model before it makes a framework's objects, when only variables ask for sharding.
+    """
     AfterImport([MODELS], _replace_loading).begin()
 
 
@@ -94,7 +100,7 @@ def _watch_conversions() -> None:
 
 @contextmanager
 def spilling_conversions() -> Iterator[None]:
-    """In this context, the weights that `save_pretrained` converts back go to temporary files."""
+    """Move the weights that `save_pretrained` converts back to temporary files, in this context."""
     global _is_saving
     _is_saving = True
     try:
@@ -104,7 +110,10 @@ def spilling_conversions() -> Iterator[None]:
 
 
 def _replace_loading(name: str) -> None:
-    """Most scripts that import a model never shard it, so a release that doesn't fit raises no error here."""
+    """Wrap `from_pretrained`, so that it prepares the sharding or tensor parallelism that is asked for.
+
+    Most scripts that import a model never shard it, so a release that doesn't fit raises no error here.
+    """
     if CONVERTED_WEIGHTS.problem():
         return
     CONVERTED_WEIGHTS.check()
@@ -131,7 +140,10 @@ def _replace_loading(name: str) -> None:
 
 
 def _serve_tensor_parallelism() -> None:
-    """Only a script that has used an elastic framework has imported what that needs."""
+    """Make transformers take its tensor-parallel mesh from the job, if the script has used an elastic framework.
+
+    Only such a script has imported what that needs.
+    """
     if hidden_variables:
         from elaswave.integrations.sharding.tensor_parallel import serve_meshes
 
@@ -139,7 +151,10 @@ def _serve_tensor_parallelism() -> None:
 
 
 def _set_data(parameter: nn.Parameter, value: torch.Tensor) -> None:
-    """`Module.to` casts by this assignment, too."""
+    """Set a parameter's `data`; the cast of a weight that is mapped from a file goes to a file, too.
+
+    `Module.to` also casts by this assignment.
+    """
     is_cast = isinstance(value, torch.Tensor) and value.dtype != parameter.dtype
     stays_in_file = is_cast and regions_of([parameter]) != [None]
     TENSOR_DATA.__set__(parameter, moved_to_file(value, _store_for_node) if stays_in_file else value)
@@ -166,7 +181,10 @@ def _storing_results(convert: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _store_for_node(weight: torch.Tensor) -> torch.Tensor:
-    """The file is named by its content, so that the processes of a node share it."""
+    """Write a weight to a file, and return a tensor that is mapped from that file.
+
+    The file is named by its content, so that the processes of a node share it.
+    """
     with seal.outside_of_sandbox():
         path = _folder_of_node() / hashlib.sha256(bytes_of(weight).numpy().data).hexdigest()
         if not path.exists():
@@ -190,7 +208,10 @@ def check_model_releases(model: nn.Module) -> None:
 
 
 def warn_if_held_whole(model: nn.Module) -> None:
-    """Before a model is sharded whose script has asked that no process holds it."""
+    """Warn if most of a model's weights are in this process's memory, and not mapped from files.
+
+    Call this before a model is sharded whose script has asked that no process holds it.
+    """
     parameters = [parameter for parameter in model.parameters() if not parameter.is_meta]
     regions = zip(parameters, regions_of(parameters), strict=True)
     held_bytes = sum(parameter.nbytes for parameter, region in regions if region is None)

@@ -15,7 +15,7 @@ DISPATCHED = (
 
 
 class Wrapping(Enum):
-    """Which modules are gathered one at a time; the root has all other parameters."""
+    """The rule that says which modules are gathered one at a time; the root has all other parameters."""
 
     BLOCKS = "transformer_based_wrap"
     BY_SIZE = "size_based_wrap"
@@ -47,7 +47,7 @@ class Groups:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sharding:
-    """What a script has asked for. None leaves a value to the framework's own arguments.
+    """The sharding that a script has asked for. None leaves a value to the framework's own arguments.
 
     Attributes:
         origin: for messages, such as "FSDP1" or "DeepSpeed ZeRO-3".
@@ -100,5 +100,5 @@ class Sharding:
 
     @property
     def is_tensor_parallel(self) -> bool:
-        """transformers shards such a model while it loads it."""
+        """Whether the script asks for tensor parallelism. transformers shards such a model while it loads it."""
         return self.groups is not None and self.groups.tensor > 1

@@ -37,9 +37,10 @@ Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these
 
 
 def write_on_main(job: Job, state: Any, write: Callable[[Any], object], *, in_bf16: bool = False) -> None:
-    """All workers gather the sharded tensors of a state one by one; the main worker calls `write` with whole ones.
+    """Gather the sharded tensors of a state with all workers, and call `write` with the result on the main worker.
 
-    These are mapped from temporary files, so it holds one at a time. `in_bf16`: trained float32 weights are rounded.
+    The tensors are gathered one by one and mapped from temporary files, so that worker holds one at a time. With
+    `in_bf16`, trained float32 weights are rounded to bfloat16.
     """
     loop = loop_of(job)
     loop.close_left_step()
@@ -58,6 +59,7 @@ def write_on_main(job: Job, state: Any, write: Callable[[Any], object], *, in_bf
 
 
 def _gather(engine: Any, tensor: Any, *, keeps: bool, in_bf16: bool) -> torch.Tensor | None:
+    """Gather one tensor with all workers; if this worker `keeps` it, return it mapped from a temporary file."""
     is_rounded = in_bf16 and tensor.requires_grad and tensor.dtype is torch.float32
     dtype = torch.bfloat16 if is_rounded else tensor.dtype
     whole = gather_to_main(engine, tensor, dtype)
@@ -68,7 +70,7 @@ def _gather(engine: Any, tensor: Any, *, keeps: bool, in_bf16: bool) -> torch.Te
 
 
 def accept_whole_state(owner: nn.Module | Optimizer) -> None:
-    """Let `load_state_dict` take whole tensors, of which it keeps this worker's shards."""
+    """Let `load_state_dict` take unsharded tensors, of which it keeps this worker's local shards."""
     hook: Any = _shard_weights if isinstance(owner, nn.Module) else _shard_optimizer_state
     owner.register_load_state_dict_pre_hook(hook)
 
@@ -96,6 +98,7 @@ def _shard_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
 
 
 def _shard_like(value: Any, parameter: Any) -> Any:
+    """Return an unsharded tensor of the parameter's shape sharded like that parameter; any other value as it is."""
     if type(value) is not torch.Tensor or not isinstance(parameter, DTensor) or value.shape != parameter.shape:
         return value
     if is_gathered(parameter):
@@ -107,7 +110,7 @@ def _shard_like(value: Any, parameter: Any) -> Any:
 
 
 def save_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
-    """All workers write a distributed checkpoint of torch; `model` names the parameters of optimizers.
+    """Write a distributed checkpoint of torch with all workers; `model` names the parameters of optimizers.
 
     The main worker returns when it sees all files, as it moves them next.
     """
@@ -122,7 +125,7 @@ def save_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
 
 
 def load_by_shard(folder: Path, model: nn.Module, owners: Owners) -> None:
-    """Each worker reads its shards of a distributed checkpoint, which any number of workers may have written."""
+    """Load this worker's shards from a distributed checkpoint, which any number of workers may have written."""
     states = _states_of(model, owners)
     dcp.load(states, checkpoint_id=folder, no_dist=True)
     for key, owner in owners.items():

@@ -42,7 +42,10 @@ _plain_meshes: Callable[[Any], Any] | None = None
 
 
 def serve_meshes() -> None:
-    """Before a model is loaded. One that needs a process group and gets none here lets an unedited script fall back."""
+    """Make `from_pretrained` take its mesh for tensor parallelism from the job; call this before a model is loaded.
+
+    A model that needs a process group and gets none here lets an unedited script fall back.
+    """
     global _plain_meshes
     mixin: Any = sys.modules.get(MIXIN)
     is_known = release_of(installed("transformers") or "0.0") >= FIRST_RELEASE
@@ -52,7 +55,10 @@ def serve_meshes() -> None:
 
 
 def _meshes_of_job(config: Any) -> Any:
-    """Joins the job, as the model is sharded while it is loaded."""
+    """Return the device and the meshes on which transformers loads a tensor-parallel model.
+
+    This joins the job, as the model is sharded while it is loaded.
+    """
     from transformers.distributed.utils import TransformersDeviceMesh
 
     assert _plain_meshes is not None
@@ -83,13 +89,16 @@ def _groups_of(config: Any) -> Groups:
 
 
 def divided_part(model: Any) -> Any:
-    """The module within a model that was loaded with tensor parallelism, or None."""
+    """Return the module within a model that was loaded with tensor parallelism, or None."""
     modules = model.modules() if isinstance(model, nn.Module) else ()
     return next((module for module in modules if (vars(module).get("_tp_size") or 1) > 1), None)
 
 
 def sharding_for(model: Any, asked: Sharding | None) -> Sharding | None:
-    """What a model needs, given what its script has asked the framework for. Raises NotElastic if they disagree."""
+    """Return the sharding that a model needs, given what its script has asked the framework for.
+
+    Raises NotElastic if the two disagree.
+    """
     part = divided_part(model)
     asked_size = asked.groups.tensor if asked is not None and asked.groups is not None else 1
     if part is None:
@@ -120,7 +129,10 @@ def _check_model(model: Any, part: Any) -> None:
 
 
 def adopt(model: Any) -> DeviceMesh:
-    """Before such a model is trained. Returns the mesh for FSDP2, which transformers leaves out for one group."""
+    """Prepare a tensor-parallel model for training and saving in the job, and return the mesh for FSDP2.
+
+    transformers leaves FSDP2 out if there is only one group.
+    """
     model.load_state_dict({}, strict=False)  # only by this does FSDP2 find the parameters that loading has replaced
     model.gather_sharded_state_dict_for_save = lambda _, state, *__, **___: state
     model.barrier_after_gathered_checkpoint_save = lambda *_: None

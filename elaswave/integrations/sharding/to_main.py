@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype) -> torch.Tensor | None:
-    """All workers call this; those that aren't the main one may get None."""
+    """Return the unsharded tensor on the main worker. All workers call this; the others may get None."""
     if is_gathered(tensor):
         return tensor.detach()
     shards = tensor.detach()
@@ -34,7 +34,7 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
 
 
 def _has_plain_rows(tensor: DTensor) -> bool:
-    """As FSDP2 shards, also with replicas; not with tensor parallelism."""
+    """Return whether a tensor is sharded as by FSDP2 alone, also with replicas, and not by tensor parallelism."""
     ranks = tensor.device_mesh.mesh.flatten().tolist()
     is_by_rows = tuple(tensor.placements) in ((Shard(0),), (Replicate(), Shard(0)))
     return (
@@ -43,7 +43,10 @@ def _has_plain_rows(tensor: DTensor) -> bool:
 
 
 def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.Tensor | None) -> None:
-    """From the members of the first replica to the first of them, along the tree: a subtree has consecutive rows."""
+    """Send the local shards of the first replica's members to the first of them, which fills `whole`.
+
+    They travel along a tree, in which a subtree has consecutive rows.
+    """
     num_shards = tensor.device_mesh.shape[-1]
     own_rows = tensor.to_local()
     if group.rank >= num_shards or not own_rows.numel():
@@ -52,7 +55,7 @@ def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.T
     shard_rows = math.ceil(len(tensor) / num_shards)
 
     def row_of(rank: int) -> int:
-        """Where its shard begins, counted from this member's."""
+        """Return the row at which a rank's shard begins, counted from the first row of this member's."""
         return min(rank * shard_rows, len(tensor)) - group.rank * shard_rows
 
     (on_host,) = group.mesh.read([own_rows.to(dtype).contiguous()])

@@ -39,9 +39,9 @@ _hidden_switches: dict[str, str] = {}
 
 
 def take_variables() -> Mapping[str, str]:
-    """The environment as the launcher has set it. From now on frameworks don't see that it asks for sharding.
+    """Return the environment as the launcher has set it, and hide its switches for sharding from frameworks.
 
-    They would start DeepSpeed or FSDP on a process group of fixed size.
+    Frameworks would start DeepSpeed or FSDP on a process group of fixed size.
     """
     switches = [name for name in (USE_FSDP, USE_DEEPSPEED, USE_PARALLELISM) if name in os.environ]
     _hidden_switches.update({name: os.environ.pop(name) for name in switches})
@@ -49,7 +49,7 @@ def take_variables() -> Mapping[str, str]:
 
 
 def show_plugins(accelerator: Any, **plugins: Any) -> None:
-    """As attributes of this accelerator's state. Other accelerators, which share its values, don't get them."""
+    """Add attributes to this accelerator's state. Other accelerators, which share its values, don't get them."""
     SHARDING_PLUGINS.check()
     kind = type(accelerator.state)
     accelerator.state.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, **plugins})
@@ -60,7 +60,7 @@ def asks_for_sharding(variables: Mapping[str, str]) -> bool:
 
 
 def read_variables(variables: Mapping[str, str]) -> Sharding | None:
-    """None if they ask for no sharding. Raises ConfigError for what can't be carried out."""
+    """Return the sharding that the variables ask for, or None; raise ConfigError for what can't be carried out."""
     if is_on(variables, USE_DEEPSPEED):
         refuse_groups(fsdp_options(variables))
         sharding = read_zero(deepspeed_config(variables))
@@ -73,12 +73,12 @@ def read_variables(variables: Mapping[str, str]) -> Sharding | None:
 
 
 def fsdp_options(variables: Mapping[str, str]) -> dict[str, Any]:
-    """For `read_fsdp`; a framework's own options take precedence."""
+    """Return the options for `read_fsdp` that the variables give; a framework's own options take precedence."""
     return _options_in(variables, "FSDP_", FSDP_OPTIONS) | parallelism_options(None, variables)
 
 
 def parallelism_options(config: Any, variables: Mapping[str, str]) -> dict[str, Any]:
-    """For `read_fsdp`: those of a `ParallelismConfig`; without one, those of the launcher."""
+    """Return the options for `read_fsdp` from a `ParallelismConfig`, or without one from the launcher's variables."""
     if config is None:
         options = (*PARALLELISM_OPTIONS, "cp_comm_strategy") if is_on(variables, USE_PARALLELISM) else ()
         return _options_in(variables, "PARALLELISM_CONFIG_", options)
@@ -92,7 +92,10 @@ def _options_in(variables: Mapping[str, str], prefix: str, options: Iterable[str
 
 
 def deepspeed_config(variables: Mapping[str, str]) -> dict[str, Any]:
-    """For `read_zero`: the file that the variables name, with its "auto" values filled in from them; or they alone."""
+    """Return the DeepSpeed config for `read_zero` that the variables give.
+
+    It is the file that they name, with its "auto" values filled in from them; without a file, it is made of them alone.
+    """
     values = {
         "gradient_accumulation_steps": variables.get("ACCELERATE_GRADIENT_ACCUMULATION_STEPS", AUTO),
         "gradient_clipping": variables.get("ACCELERATE_GRADIENT_CLIPPING", AUTO).replace("none", AUTO),
@@ -108,6 +111,7 @@ def deepspeed_config(variables: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _filled(config: Any, values: Any) -> Any:
+    """Return a config with each "auto" replaced by the value at the same place in `values`, if there is one."""
     if not (isinstance(config, Mapping) and isinstance(values, Mapping)):
         return values if config == AUTO else config
     return {key: _filled(value, values[key]) if key in values else value for key, value in config.items()}

@@ -9,7 +9,7 @@ from elaswave.integrations.sharding.request import Sharding
 
 
 def read_zero(config: Mapping[str, Any]) -> Sharding:
-    """Raises ConfigError for what can't be carried out."""
+    """Return the sharding that a DeepSpeed config asks for; raise ConfigError for what can't be carried out."""
     zero = read_config(config, "deepspeed.")
     check_sections(zero.optimizer, zero.scheduler)
     return Sharding(

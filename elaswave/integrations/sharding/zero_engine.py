@@ -102,10 +102,13 @@ class ZeroEngine:
         return None if self.gradient_norm is None else float(self.gradient_norm)
 
     def empty_partition_cache(self) -> None:
-        """No gathered weights outlast a step."""
+        """Do nothing: no gathered weights outlast a step."""
 
     def _zero3_consolidated_16bit_state_dict(self, exclude_frozen_parameters: bool = False) -> dict[str, Any] | None:
-        """Only the main worker gets the weights; if it calls this alone, the others assist while they wait."""
+        """Return the unsharded weights on the main worker, and None on the others.
+
+        If the main worker calls this alone, the others assist while they wait.
+        """
         weights = dict[str, Any]()
         with_frozen = not exclude_frozen_parameters
         main_tasks.do_jointly(self._gathers[with_frozen], partial(self._consolidate, weights.update, with_frozen))
@@ -129,6 +132,7 @@ class ZeroEngine:
         return True
 
     def _use_weights_on_main(self, use: Callable[[dict[str, Any]], None], *, with_frozen: bool) -> None:
+        """Call `use` with the unsharded weights on the main worker; with ZeRO-3, all workers gather them first."""
         model = self.module
         named = model.named_parameters(remove_duplicate=False)
         left_out = {name for name, parameter in named if not (with_frozen or parameter.requires_grad)}
@@ -143,7 +147,7 @@ class ZeroEngine:
 
 
 class _NotOffered(NotElastic, AttributeError):
-    """So that `hasattr` can answer."""
+    """The refusal of an attribute of DeepSpeed's engine; also an AttributeError, so that `hasattr` can answer."""
 
 
 @cache

@@ -37,7 +37,10 @@ _stage = 0
 
 
 def serve_deepspeed(sharding: Sharding) -> None:
-    """Call this as soon as a script asks for sharding. It doesn't import DeepSpeed."""
+    """Replace DeepSpeed's functions once it is imported, if the script asks for ZeRO; this doesn't import it.
+
+    Call this as soon as a script asks for sharding.
+    """
     global _stage
     if sharding.zero is not None:
         _stage = sharding.zero.stage
@@ -69,6 +72,7 @@ def _replace_functions(name: str) -> None:
 def _remember(
     self: Any, params: Any, modifier_rank: int | None = None, fwd_module: Any = None, enabled: bool = True
 ) -> None:
+    """Replace `GatheredParameters.__init__`: keep the parameters to gather, which only ZeRO-3 has."""
     self.enabled = enabled and _stage == 3
     is_single = isinstance(params, torch.Tensor) or not isinstance(params, Iterable)
     given = [] if not self.enabled else [params] if is_single else params
@@ -83,6 +87,12 @@ def _enter(self: Any) -> None:
 
 @contextmanager
 def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) -> Iterator[None]:
+    """Show parameters unsharded in this context; afterwards all workers keep what `modifier_rank` has changed.
+
+    Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
+
+    Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
+    """
     from elaswave.engines.sharded.gathered import NAME, gathered
 
     job = role.job
@@ -104,7 +114,7 @@ def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) 
 
 
 class Backend:
-    """Of `deepspeed.comm`: the same answers as from `torch.distributed`."""
+    """The backend of `deepspeed.comm`, which gives the same answers as `torch.distributed`."""
 
     name = "elaswave"
     using_mpi = False
@@ -119,7 +129,7 @@ class Backend:
         return dist.get_world_size(group)
 
     def get_world_group(self) -> None:
-        """The default one."""
+        """Return None, which stands for the default group."""
 
     def barrier(self, group: Any = None, async_op: bool = False, **_: Any) -> Any:
         return dist.barrier(group, async_op)
@@ -134,7 +144,7 @@ class Backend:
         return dist.all_gather(tensor_list, tensor, group, async_op)
 
     def destroy_process_group(self, group: Any = None) -> None:
-        """It ends with the job."""
+        """Do nothing: the process group ends with the job."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):

@@ -48,19 +48,22 @@ _next_id = count()
 
 
 class Accessors:
-    """Has the methods of ZeRO-3's optimizer that the `safe_` functions call. Those for whole tensors are collective."""
+    """Stands in for ZeRO-3's optimizer, with the methods that the `safe_` functions call.
+
+    The methods for unsharded tensors are collective.
+    """
 
     def __init__(self, engine: ShardedEngine) -> None:
         self._engine = weakref.ref(engine)
 
     @property
     def engine(self) -> ShardedEngine | None:
-        """Until its job ends."""
+        """The sharded engine; None once its job has ended."""
         engine = self._engine()
         return None if engine is None or engine.member.has_finished else engine
 
     def _tensor(self, parameter: nn.Parameter, key: str | None) -> Any:
-        """The master weight, or an entry of its optimizer's state."""
+        """Return a parameter's master weight, or with a `key` that entry of its optimizer's state."""
         if (engine := self.engine) is None:
             if key is not None or parameter.dtype is not torch.float32:
                 reason = "is freed when train() returns"
@@ -150,7 +153,7 @@ def _set_whole(tensor: Any, value: torch.Tensor) -> None:
 
 
 def show_parameters(model: nn.Module, engine: ShardedEngine) -> None:
-    """A model trains in place of one of DeepSpeed."""
+    """Give a model's parameters the attributes that DeepSpeed's engine would have set."""
     _install()
     accessors = Accessors(engine)
     for parameter in model.parameters():
@@ -205,6 +208,12 @@ def _install() -> None:
 
 
 def _reduce(tensor: DTensor, protocol: int) -> Any:
+    """Pickle a DTensor: a gathered weight in full, and while a job runs, a sharded weight as an empty tensor.
+
+    An entry of the optimizer's state becomes its local shard. Both kinds of shard give a warning, once.
+
+    The last two give a warning, once.
+    """
     if is_gathered(tensor):
         return tensor.detach().__reduce_ex__(protocol)
     engines = [accessors.engine for accessors in {*_accessors.values()} if accessors.engine is not None]

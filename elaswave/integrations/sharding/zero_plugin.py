@@ -21,14 +21,17 @@ FIXED_KEYS = {  # by field of `ZeroConfig`; they have had their effect when the 
 
 
 def read_plugin(plugin: Any) -> Sharding:
-    """Raises ConfigError for what can't be carried out."""
+    """Return the sharding that a `DeepSpeedPlugin` asks for; raise ConfigError for what can't be carried out."""
     sharding = read_zero(plugin.deepspeed_config)
     clip_norm = DEFAULT_CLIP_NORM if sharding.clip_norm is None else sharding.clip_norm
     return replace(sharding, clip_norm=clip_norm, efficient_loading=plugin.zero3_init_flag)
 
 
 def read_again(plugin: Any, before: Sharding) -> Sharding:
-    """DeepSpeed gets the config only in `prepare`, with what the script has changed since."""
+    """Return the plugin's sharding with the script's changes; raise NotElastic if one of `FIXED_KEYS` has changed.
+
+    DeepSpeed gets the config only in `prepare`, with what the script has changed since `before`.
+    """
     sharding = read_plugin(plugin)
     for field, key in FIXED_KEYS.items():
         if (value := getattr(sharding.zero, field)) != getattr(before.zero, field):
@@ -38,13 +41,13 @@ def read_again(plugin: Any, before: Sharding) -> Sharding:
 
 
 def fill_auto(plugin: Any, values: Mapping[str, Any], prefix: str = "") -> None:
-    """Only keys that are "auto" get their value."""
+    """Set these values in the plugin's config, but only for keys that are "auto"."""
     for key, value in values.items():
         plugin.fill_match(prefix + key, must_match=False, **{prefix + key: value})
 
 
 def fill_sizes(plugin: Any, objects: Sequence[Any], workers: int) -> None:
-    """What Accelerate derives from the models and loaders among the arguments of `prepare`."""
+    """Fill in the "auto" values that Accelerate derives from the models and loaders that `prepare` is given."""
     values: dict[str, Any] = {"gradient_clipping": DEFAULT_CLIP_NORM}
     if sizes := [size for given in objects if isinstance(size := getattr(given, "batch_size", None), int)]:
         fill_auto(plugin, {"train_micro_batch_size_per_gpu": min(sizes) if plugin.is_train_batch_min else max(sizes)})
