@@ -25,7 +25,10 @@ EXPERTS = "expert_parallel_degree"  # a key beside those of the position, which 
 
 
 def _withdraw(checkpoint: str) -> None:
-    """Files that are being overwritten must not count as a checkpoint; torchtitan tells one by its metadata."""
+    """Remove a checkpoint's metadata, by which torchtitan recognizes it.
+
+    Files that are being overwritten must not count as a checkpoint.
+    """
     with suppress(ConfigError):  # a URL that only torchtitan can open
         (folders.parse_path(checkpoint) / folders.METADATA).unlink(missing_ok=True)
 
@@ -60,7 +63,10 @@ class Checkpoints:
     def _load_all_loaders(
         self, load: Callable[..., None], state: dict[str, Any], checkpoint_id: str, **how: Any
     ) -> None:
-        """Each worker gets the states of all loaders, however many the checkpoint has."""
+        """Load a checkpoint, with the job's position in it.
+
+        Each worker gets the states of all loaders, however many the checkpoint has.
+        """
         if self._manager.states.keys() & state.keys():
             outline: dict[str, Any] = {DATALOADER: {SIZE_KEY: 0}, POSITION: "null"}
             dcp.load(outline, checkpoint_id=checkpoint_id, planner=dcp.DefaultLoadPlanner(allow_partial_load=True))
@@ -71,7 +77,7 @@ class Checkpoints:
         load(state, checkpoint_id=checkpoint_id, **how)
 
     def save(self, step: int, *, is_last: bool = False) -> None:
-        """If torchtitan's settings ask for it; all workers call this."""
+        """Save a step with the job's position, if torchtitan's settings ask for it. All workers call this."""
         manager = self._manager
         if not manager._should_save(step, is_last):
             return
@@ -87,7 +93,7 @@ class Checkpoints:
         self._forget_weights()
 
     def save_at_stop(self, step: int) -> str:
-        """Returns how to resume."""
+        """Save a step unless it is the newest checkpoint, and return the text that tells the user how to resume."""
         manager = self._manager
         if manager._find_load_step() != step:
             manager.interval = 1
@@ -95,6 +101,6 @@ class Checkpoints:
         return f"The same command resumes from {manager._create_checkpoint_id(step)}"
 
     def _forget_weights(self) -> None:
-        """torchtitan caches what `state_dict()` has gathered, which takes memory and is void after a failure."""
+        """Drop torchtitan's cache of what `state_dict()` has gathered: it takes memory, and is void after a failure."""
         if self._manager.enable:
             self._manager.states[MODEL].cached_state_dict = {}

@@ -50,19 +50,24 @@ class Reader:
         self._batches = iter(loader)
 
     def read(self) -> Any:
-        """The next batch; None when the data has ended."""
+        """Return the next batch; None when the data has ended."""
         batch = None if self.has_ended else next(self._batches, None)
         self.has_ended = batch is None
         self.batches_read += 1
         return batch
 
     def bookmark(self) -> tuple[int, str]:
-        """torchtitan's own `state_dict` pickles, which peers must not."""
+        """Return the number of batches read, and the loader's state as text.
+
+        This avoids torchtitan's own `state_dict`, which pickles: workers must not exchange pickles.
+        """
         return self.batches_read, _encoded(StatefulDataLoader.state_dict(self.loader))
 
 
 class RankStream(Stream, IterableDataset):
-    """Every few steps, workers tell each other the states of their loaders; one that takes over reads on from there.
+    """The loaders of all data-parallel ranks, as one stream whose batches are read by number.
+
+    Every few steps, workers tell each other the states of their loaders; one that takes over reads on from there.
 
     Args:
         build: makes the loader of a rank, given that rank and the number of all.
@@ -87,7 +92,7 @@ class RankStream(Stream, IterableDataset):
         raise NotImplementedError("its batches are read by number")
 
     def get(self, position: BatchPosition) -> Any:
-        """None behind the end of a loader's data."""
+        """Return the batch at a position; None behind the end of its loader's data."""
         if position not in self._batches:
             began_s = SYSTEM.monotonic()
             count, rank = divmod(position[1], self.num_loaders)
@@ -102,6 +107,7 @@ class RankStream(Stream, IterableDataset):
         return self._batches[position]
 
     def _offer(self, rank: int, count: int, text: str) -> None:
+        """Queue a loader's state for the next reports, unless it is too large to share; then warn once."""
         limit = max(REPORT_BYTES_MAX, SHARED_BYTES_MAX // self.num_loaders)
         if len(text) <= limit:
             self._unsent[str(rank)] = Piece(count, zlib.crc32(text.encode()), 0, text, is_last=True)
@@ -114,20 +120,21 @@ class RankStream(Stream, IterableDataset):
         self._oversized_at[rank] = count
 
     def any_batch(self) -> Any:
-        """For a worker that has no data left, and must compute with the others all the same."""
+        """Return the first batch, for a worker that has no data left and must compute with the others all the same."""
         batch = Reader(self._build(0, self.num_loaders), (0, None)).read()
         if batch is None:
             raise ConfigError("dataloader", f"rank 0 of {self.num_loaders}", "has no batch; check the data set")
         return batch
 
     def batches_before(self, rank: int, number: int) -> int:
-        """How many of the batches before one are from the loader of a rank."""
+        """Return how many of the batches before batch `number` are from the loader of a rank."""
         return len(range(rank, number, self.num_loaders))
 
     def _bookmark_of(self, rank: int) -> Bookmark:
         return self.bookmarks.get(str(rank), (0, None))
 
     def _reader_at(self, rank: int, count: int) -> Reader:
+        """Return the reader of a rank after `count` batches, opening it at its bookmark if needed."""
         reader = self._readers.get(rank)
         if reader is None or reader.batches_read > count:
             reader = self._readers[rank] = Reader(self._build(rank, self.num_loaders), self._bookmark_of(rank))
@@ -137,7 +144,7 @@ class RankStream(Stream, IterableDataset):
         return reader
 
     def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
-        """Also closes the loaders that other workers have taken over."""
+        """Begin a step, and close the loaders that other workers have taken over."""
         super().begin_step(position, keeps_last=keeps_last)
         self._readers = {
             rank: reader for rank, reader in self._readers.items() if reader.batches_read >= self._bookmark_of(rank)[0]
@@ -147,7 +154,10 @@ class RankStream(Stream, IterableDataset):
         self._readers = {}
 
     def report(self, *, is_first: bool = True) -> Any:
-        """A large state takes several steps."""
+        """Return the pieces of loader states to send in this step, by rank, or None.
+
+        A large state takes several steps.
+        """
         pieces = dict[str, Piece]()
         room = REPORT_BYTES_MAX
         for rank, whole in self._unsent.items():
@@ -160,6 +170,7 @@ class RankStream(Stream, IterableDataset):
         return pieces or None
 
     def learn(self, reports: Sequence[Any]) -> None:
+        """Add the pieces that all workers have reported to the bookmarks."""
         self._arriving = set()
         for report in filter(None, reports):
             for rank, fields in report.items():
@@ -169,7 +180,7 @@ class RankStream(Stream, IterableDataset):
         }
 
     def _received_of(self, rank: str, piece: Piece) -> str | None:
-        """What all workers have of this piece's text; None if it is complete, or another one has overtaken it."""
+        """Return what all workers have of this piece's text; None if that is complete, or another has overtaken it."""
         count, checksum, text = self.bookmarks.get(_partial_key(rank), (self._bookmark_of(int(rank))[0], None, ""))
         if (count, checksum) == (piece.batches_read, piece.checksum):
             return text
@@ -194,14 +205,14 @@ class RankStream(Stream, IterableDataset):
     # -- in torchtitan's checkpoints -----------------------------------------------------------------------------
 
     def stored(self, ranks: Iterable[int], number: int) -> dict[str, Any]:
-        """What these ranks of torchtitan would save before a batch."""
+        """Return the loader states that these ranks of torchtitan would save before batch `number`."""
         state: dict[str, Any] = {SIZE_KEY: self.num_loaders}
         for rank in ranks:
             state |= self._reader_at(rank, self.batches_before(rank, number)).loader.state_dict()
         return state
 
     def template(self) -> dict[str, Any]:
-        """The entries of all ranks, for a checkpoint to fill."""
+        """Return empty entries for the loaders of all ranks, for a checkpoint to fill."""
         return {f"dp_rank_{rank}": b"" for rank in range(self.num_loaders)}
 
     def start_at(self, number: int, stored: Mapping[str, bytes | None]) -> None:

@@ -20,7 +20,10 @@ LOOP_METHODS = ("train", "train_step", "batch_generator", "should_continue_train
 
 
 def refusals(config: Any, kind: type, elastic: type) -> Iterator[str]:
-    """Names what keeps a trainer of some class from being elastic; `elastic` is its base class."""
+    """Yield the name of each thing that keeps a trainer of class `kind` from being elastic.
+
+    `elastic` is its base class.
+    """
     parallelism = config.parallelism
     model = config.model_spec.model
     if (degree := parallelism.pipeline_parallel_degree) > 1:
@@ -51,7 +54,7 @@ def _overridden(kind: type, base: type, *methods: str) -> Iterator[str]:
 
 
 def batches_per_step(config: Any, workers: int) -> int:
-    """`workers`: that the job has started with."""
+    """Return how many batches a step has; `workers` is the number that the job has started with."""
     training = config.training
     if training.global_batch_size < 0:
         grid = _wanted_grid(config.parallelism, workers, experts=1)
@@ -72,7 +75,7 @@ def _wanted_grid(parallelism: Any, workers: int, experts: int) -> Grid:
 
 
 def adapted(config: Any, workers: int, initial_workers: int, seed: int) -> tuple[Any, list[str]]:
-    """The config with which torchtitan builds its parts for these workers; and the changes that users must know."""
+    """Return the config with which torchtitan builds its parts for these workers, and the changes users must know."""
     told = list[str]()
     config = copy.copy(config)
     for name in ("parallelism", "training", "checkpoint", "debug", "metrics"):

@@ -59,14 +59,20 @@ COUNTS = "tokens_per_expert_E"  # a buffer of each router
 
 
 class SummedDims(ParallelDims):
-    """Has no mesh to sum losses and the routers' counts over: a job sums them over the batches of a step."""
+    """torchtitan's `ParallelDims` without a mesh to sum losses and the routers' counts over.
+
+    A job sums them over the batches of a step.
+    """
 
     def get_optional_mesh(self, dims: Any, **options: Any) -> Any:
         return None if dims == "loss" else super().get_optional_mesh(dims, **options)
 
 
 class Trainer(PlainTrainer):
-    """Survives the failure of workers. With a config that can't, it says so, and is torchtitan's own trainer."""
+    """torchtitan's trainer, changed to survive the failure of workers.
+
+    With a config that can't be elastic, it says so, and acts as torchtitan's own trainer.
+    """
 
     _job: Job | None = None
 
@@ -161,7 +167,7 @@ class Trainer(PlainTrainer):
             head.set_reshard_after_forward(True)  # as the first loss leaves it: all must gather alike
 
     def _take_step(self, step: Step, stream: RankStream) -> bool:
-        """False if the data has ended."""
+        """Compute this worker's batches of a step, update the weights and log; return False if the data has ended."""
         dims = self.parallel_dims
         self.step = step.number
         structured_logger.set_step(step.number)
@@ -197,9 +203,10 @@ class Trainer(PlainTrainer):
         return True
 
     def _sum_routed_tokens(self) -> None:
-        """Each tensor-parallel worker has routed a part of the batch, and only the first one's counts are kept.
+        """Sum the routers' token counts over the tensor-parallel workers.
 
-        torchtitan sums them once more, which changes no bias: these follow from signs.
+        Each of them has routed a part of the batch, and only the first one's counts are kept. torchtitan sums them once
+        more, which changes no bias: these follow from signs.
         """
         counts = [module._buffers[COUNTS] for module in self.model_parts[0].modules() if isinstance(module, MoE)]
         if counts:
@@ -208,9 +215,9 @@ class Trainer(PlainTrainer):
             torch._foreach_copy_(cast(Any, counts), [*summed])
 
     def _prepare(self, batch: Any, stream: RankStream, shared: Any) -> tuple[dict[str, Any], torch.Tensor, float]:
-        """Inputs and labels on the device, and the number of valid tokens, by which the batch is weighed.
+        """Return a batch's inputs and labels on the device, and its number of valid tokens, by which it is weighed.
 
-        Each context-parallel worker has an equal share of that, and the sum of the losses of its own piece.
+        Each context-parallel worker has an equal share of that number, and the sum of the losses of its own piece.
         """
         inputs, labels = batch or stream.any_batch()
         pieces = self.parallel_dims.cp
@@ -224,7 +231,10 @@ class Trainer(PlainTrainer):
     # -- metrics ---------------------------------------------------------------------------------------------------
 
     def _count(self, shared: Any, stream: RankStream) -> None:
-        """Throughput is per device, of those that there are now."""
+        """Add the tokens and the loading time of a step or an evaluation to torchtitan's metrics.
+
+        Throughput is per device, and counts the present workers.
+        """
         metrics = self.metrics_processor
         sharers = self.parallel_dims.non_data_parallel_size
         metrics.ntokens_since_last_log += shared.total("tokens") * sharers / dist.get_world_size()
@@ -240,7 +250,10 @@ class Trainer(PlainTrainer):
         self.metrics_processor.log(step.number, loss, largest, float(norm), extra_metrics=extra_metrics)
 
     def _open_metric_logger(self) -> None:
-        """Any worker may become the main one, which is torch's rank 0."""
+        """Open the metric logger once this worker is the main one, or if all ranks save metrics.
+
+        Any worker may become the main one, which is torch's rank 0.
+        """
         settings = self._given_config.metrics
         if self._has_metric_logger or not (dist.get_rank() == 0 or settings.save_for_all_ranks):
             return
@@ -250,7 +263,7 @@ class Trainer(PlainTrainer):
 
     @torch.no_grad()
     def _validate(self, job: Job) -> None:
-        """As torchtitan's validator: in each of its steps, one batch of each loader."""
+        """Validate as torchtitan's validator does: each of its steps takes one batch of each loader."""
         validator: Any = self.validator
         (model,) = self.model_parts
         stream = self._stream_of(validator.dl_config)
@@ -283,12 +296,18 @@ def _plain(loss: torch.Tensor) -> torch.Tensor:
 
 
 def _is_shown(record: logging.LogRecord) -> bool:
-    """torchrun's filter by local rank would go on hiding a worker that has become the main one."""
+    """Return whether a log record is shown: above INFO always, and otherwise only on the present rank 0.
+
+    torchrun's filter by local rank would go on hiding a worker that has become the main one.
+    """
     return record.levelno > logging.INFO or not dist.is_initialized() or dist.get_rank() == 0
 
 
 def _shard_by_rows(fully_shard: Callable[..., Any], module: Any, shard_placement_fn: Any = None, **options: Any) -> Any:
-    """With more workers than experts, torchtitan would shard these along a dimension that only some numbers divide."""
+    """Call `fully_shard`, with experts always sharded along their first dimension.
+
+    With more workers than experts, torchtitan would shard them along a dimension that only some numbers divide.
+    """
 
     def by_rows(parameter: nn.Parameter) -> Any:
         wanted = shard_placement_fn(parameter)
@@ -298,7 +317,10 @@ def _shard_by_rows(fully_shard: Callable[..., Any], module: Any, shard_placement
 
 
 def _keep_buffers_plain(model: nn.Module) -> None:
-    """With tensor parallelism, buffers are replicated DTensors: the state gets their memory, and forward their type."""
+    """Register plain tensors for the buffers that are replicated DTensors, as with tensor parallelism.
+
+    The state gets their memory, and `forward` still finds the DTensors.
+    """
     for module in model.modules():
         for name, buffer in module._buffers.items():
             if isinstance(buffer, DTensor):
