@@ -1,4 +1,4 @@
-"""The script runs ahead of its snapshot: that of a step travels behind the batches of the next one.
+"""Lets the script run ahead of its snapshot: that of a step is copied while the next step's batches are computed.
 
 Until the vote on these batches, the step is pending, and its events are held back. If a worker fails meanwhile, all go
 back to the snapshot before, and the pending step is recomputed. Its code has run to its end on all workers, so nobody
@@ -31,12 +31,12 @@ OTHER_WEIGHTS = (
 
 
 def chunks_due(num_chunks: int, num_passed: int, num_expected: int) -> int:
-    """How many chunks are to be queued behind so many collectives of a step."""
+    """Return how many chunks should be queued after `num_passed` of a step's `num_expected` collectives."""
     return min(num_chunks, math.ceil(num_chunks * num_passed / max(1.0, SPREAD * num_expected)))
 
 
 class PendingStep(NamedTuple):
-    """One whose code has run, and that doesn't count yet.
+    """A step whose code has run, but that doesn't count until its snapshot has arrived.
 
     Attributes:
         undo: of the script's variables at its start.
@@ -52,14 +52,16 @@ class PendingStep(NamedTuple):
 
 
 class Recomputation(NamedTuple):
-    """Of a step that all have run: what it gave then."""
+    """A step that all workers have run and must compute again, with the digest of the weights that it gave."""
 
     step: int
     weights_digest: int
 
 
 class RunAhead:
-    """The engine calls the methods that have the names of its own.
+    """Tracks the pending step, and queues the chunks of its snapshot during the next step.
+
+    The engine calls the methods that have the names of its own.
 
     Attributes:
         must_wait: the present step has done something that is not to be repeated.
@@ -90,7 +92,13 @@ class RunAhead:
         self._expected_agreements += 1
 
     def is_possible_after(self, step: Step) -> bool:
-        """As far as this worker knows. Evaluations, files and the work of `job.on_main` all need an agreement."""
+        """Return whether the script may run ahead of this step's snapshot, as far as this worker knows.
+
+        Evaluations, files and the work of `job.on_main` rule that out; they are noticed because each needs an
+        agreement.
+
+        Evaluations, files and the work of `job.on_main` rule that out; they show in that they all need an agreement.
+        """
         loop = self._loop
         if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
             return False
@@ -105,7 +113,10 @@ class RunAhead:
         return not loop.inspector.has_iterators_around_steps()
 
     def note_step(self, step: Step) -> None:
-        """The script's step is committed. Unless its snapshot is in transit, it counts, and so do all before it."""
+        """Note a committed step, which is pending if its snapshot is in transit.
+
+        Otherwise the step counts, and so do all before it.
+        """
         loop = self._loop
         digest = self._snapshots.newest.weights_digest
         if self._snapshots.transit is not None:
@@ -123,6 +134,7 @@ class RunAhead:
             worker_log.warning(OTHER_WEIGHTS.format(step=step.number))
 
     def _count(self) -> None:
+        """Let the pending step count, if there is one, and write the events that were held back."""
         pending = self.pending
         self.pending = None
         for write_events in pending.events if pending else ():
@@ -135,7 +147,10 @@ class RunAhead:
         self._num_in_batch = 0
 
     def after_collective(self) -> None:
-        """All workers have queued one for their batches; a chunk that went before it would hold it up."""
+        """Queue the chunks of the snapshot that are due, after all workers have queued a collective of their batches.
+
+        A chunk that went before the collective would hold it up.
+        """
         loop = self._loop
         rounds = self._engine.rounds
         if not (loop.status.is_computing and rounds.all_batches):
@@ -155,14 +170,20 @@ class RunAhead:
             self._num_in_batch = 0
 
     def pending_reads(self) -> list[PendingRead]:
-        """The device is still busy with the batches, so the script's objects are searched now."""
+        """Return the reads that complete the snapshot in transit.
+
+        The script's objects are searched for iterators here, as the device is still busy with the batches.
+        """
         if self._loop.may_run_ahead and self._member.device != CPU:
             self._loop.script.find_iterators()
         transit = self._snapshots.transit
         return [] if transit is None else transit.pending_reads()
 
     def learn(self, reports: Sequence[bool]) -> None:
-        """`reports`: what `Snapshots.note_arrival` has returned on each worker."""
+        """End the transit, and let the pending step count if its snapshot is intact on all workers.
+
+        `reports`: what `Snapshots.note_arrival` has returned on each worker.
+        """
         if self._snapshots.transit is None:
             return
         self._snapshots.end_transit(counts=all(reports))
@@ -173,7 +194,7 @@ class RunAhead:
             worker_log.info(CHANGED_EARLY.format(step=self._member.step + 1))
 
     def wait(self) -> None:
-        """Something else than batches follows the pending step. Collective; raises PeerLost."""
+        """Wait until the pending step counts, as something other than batches follows. Collective; raises PeerLost."""
         if self._snapshots.transit is not None:
             self.learn(self._loop.workers.gather("waits for its snapshot", self._snapshots.await_arrival()))
         if self.pending is not None:  # the script has changed its tensors, and then left its loop
@@ -183,7 +204,7 @@ class RunAhead:
     # -- a recovery ----------------------------------------------------------------------------------------------
 
     def report(self) -> dict[str, Any]:
-        """For `after_restoring`; `has_left`: the script won't take the pending step again."""
+        """Return this worker's report for `after_restoring`. `has_left`: the script won't repeat the pending step."""
         loop = self._loop
         pending = self.pending
         takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.boundaries.is_between_steps
@@ -192,7 +213,10 @@ class RunAhead:
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
 
     def after_restoring(self, step: int, reports: Sequence[Mapping[str, Any]]) -> bool:
-        """All have the state after this step. False if the next one can't be offered again, although it has run."""
+        """Arrange to recompute the step after the restored `step`, if it has run already.
+
+        Return false if it has run, but can't be offered again.
+        """
         loop = self._loop
         computed = max((Recomputation(*report["computed"]) for report in reports if report["computed"]), default=None)
         if computed is None or computed.step <= step:

@@ -1,7 +1,7 @@
-"""The collectives of a script, and of its tensor parallelism, on the transport that carries the job's gradients.
+"""The collectives of a script, and of its tensor parallelism, on the backend that carries the job's gradients.
 
-That transport only moves bytes. Each worker then adds in order of rank, as the links do, so the bits are the same with
-NCCL and without it, whichever GPUs a group has.
+That collective backend only moves bytes. Each worker then adds in order of rank, as the built-in transport does, so the
+bits are the same with NCCL and without it, whichever GPUs a group has.
 """
 
 from collections.abc import Callable, Sequence
@@ -73,7 +73,10 @@ class CarriedGroup:
             self._combine(x.view(-1), partial(_take_row, src))
 
     def send(self, x: torch.Tensor, dst: int, tag: int) -> None:
-        """By the links: NCCL connects two workers at their first message, and can't hear of a failure meanwhile."""
+        """Send a tensor over the built-in transport.
+
+        NCCL connects two workers at their first message, and can't hear of a failure meanwhile.
+        """
         (on_host,) = self._group.mesh.read([x])
         self._group.send(on_host, dst, tag)
 
@@ -86,7 +89,10 @@ class CarriedGroup:
         self._group.barrier()
 
     def _combine(self, x: torch.Tensor, combine: Combine) -> None:
-        """In place. After a failure, integers are what they were."""
+        """Replace `x` in place by what `combine` makes of all ranks' tensors.
+
+        After a failure, integers are unchanged.
+        """
         if self.size == 2 or self.size * x.nbytes <= GATHERED_BYTES_MAX:
             rows = x.new_empty(self.size, len(x))
             self.all_gather(x, rows.view(-1))
@@ -101,7 +107,7 @@ class CarriedGroup:
             x.copy_(whole[: len(x)])
 
     def _own_parts(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
-        """This worker's part of the flat tensor of each rank."""
+        """Exchange equal parts of a flat tensor among all ranks, and return this worker's part from each rank."""
         outgoing = x.view(self.size, len(x) // self.size)
         incoming = torch.empty_like(outgoing).unbind()
         incoming[self.rank].copy_(outgoing[self.rank])
@@ -110,9 +116,10 @@ class CarriedGroup:
         return incoming
 
     def _carry(self, device: torch.device, are_floats: bool, work: Callable[[Carrying], None]) -> None:
-        """An aborted operation leaves arbitrary bytes, so the host waits for it unless they can do no harm.
+        """Run an operation on the collective backend, and wait for it unless an abort can do no harm.
 
-        They can't as floats in a loop over batches, which ends with a vote. Integers may become sizes and indices.
+        An aborted operation leaves arbitrary bytes. These are harmless as floats in a loop over batches, which ends
+        with a vote. Integers may become sizes and indices.
         """
         engine = self._engine
         if device.type == "cpu":

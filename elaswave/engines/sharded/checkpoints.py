@@ -1,4 +1,4 @@
-"""Checkpoints of a sharded state: every worker writes its rows, from memory that later steps don't change."""
+"""Checkpoints of a sharded state: every worker writes its shard, from memory that later steps don't change."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -42,14 +42,14 @@ NOW_COMPACT = (
 
 
 class ServedParts(NamedTuple):
-    """The `numbers` of those that a worker writes in place of its own, as agreed in the view with this `epoch`."""
+    """The `numbers` of the parts that a worker writes in place of its own, as agreed in the view of this `epoch`."""
 
     numbers: Sequence[int]
     epoch: int
 
 
 def _spans(sizes: Sequence[int]) -> list[Span]:
-    """The sharded tensors, in bytes, by number."""
+    """Return the range of bytes of each sharded tensor, named by its number."""
     starts = [*accumulate(sizes, initial=0)]
     return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
 
@@ -57,7 +57,10 @@ def _spans(sizes: Sequence[int]) -> list[Span]:
 def read_rows(
     folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
 ) -> torch.Tensor:
-    """The shard of one worker in a layout, from a checkpoint of any; `stored_sizes`: its `unit_sizes`, if others."""
+    """Read shard `index` of a layout from a checkpoint of any layout.
+
+    `stored_sizes`: the checkpoint's `unit_sizes`, if they differ from the layout's.
+    """
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: rows})], table)
     return rows
@@ -66,7 +69,7 @@ def read_rows(
 def checkpoint_part(
     unsharded: Any, leaves: tuple[states.ShardedLeaf, ...], grid: Grid, index: int, writers: str, manifest: Manifest
 ) -> CheckpointPart:
-    """What a worker writes besides its flat shard; see `ShardVersion`."""
+    """Return what a worker writes to a checkpoint besides its flat shard; see `ShardVersion`."""
     cut_as = layout(leaves, grid)
     return CheckpointPart(
         index=index,
@@ -79,7 +82,10 @@ def checkpoint_part(
 
 
 def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.ShardedLeaf, ...]]:
-    """Its unsharded part and its leaves, followed by the frozen parameters: a checkpoint needs no other file."""
+    """Return a snapshot's unsharded part and leaves, with the frozen parameters appended as sharded tensors.
+
+    So a checkpoint needs no other file.
+    """
     numbered = enumerate(snapshot.frozen.items(), len(snapshot.leaves))
     marks = {number: shard.leaf.mark(place) for place, (number, shard) in numbered}
     leaves = *snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values())
@@ -87,7 +93,7 @@ def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.Shard
 
 
 def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
-    """This worker's flat shard of `_with_frozen_leaves`."""
+    """Return this worker's flat shard followed by its frozen shards, in the order of `_with_frozen_leaves`."""
     own_shard = snapshot.shards[snapshot.own_part]
     if not snapshot.frozen:
         return own_shard
@@ -108,7 +114,7 @@ def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Ten
 
 
 class RowSaver(checkpoints.StateSaver):
-    """Checkpoints of one worker's part.
+    """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume.
 
     Args:
         snapshot: returns the state after the last step.
@@ -149,14 +155,14 @@ class RowSaver(checkpoints.StateSaver):
         return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
-        """Write in the background where the script's framework wants it."""
+        """Start to write a checkpoint of the script's framework in the background, unless one is being written."""
         if self._of_script.is_writing:
             self._of_script.note_problem(step)
         else:
             self._of_script.write_in_background(step, write_part, on_complete)
 
     def settle_script_checkpoints(self) -> None:
-        """Wait until each is complete or has failed; all members call this."""
+        """Wait until each checkpoint of the script's framework is complete or has failed; all members call this."""
         self._of_script.settle(self._group, self.timeout_s)
 
     def wait(self) -> None:
@@ -165,7 +171,7 @@ class RowSaver(checkpoints.StateSaver):
         self._of_script.poll()
 
     def write(self, path: Path) -> None:
-        """All members call this."""
+        """Write a checkpoint to `path` now, and raise OSError if that fails; all members call this."""
         writer = CheckpointWriter(self._member.recorder, is_silent=True)
         writer.saved_step = -1  # the state before the first step counts, too
         if self.has_part:
@@ -189,6 +195,7 @@ class RowSaver(checkpoints.StateSaver):
         return self._committed().step
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:
+        """Read a checkpoint's state with its marks. With `readers`, add a function that reads a shard."""
         state = read_once(readers, partial(kept_file.read, folder, fills_marks=False))
         if (
             self._member.config.training.numerics is Numerics.COMPACT
@@ -206,6 +213,7 @@ class RowSaver(checkpoints.StateSaver):
         return state
 
     def _divided_as_model(self, folder: Path, stored: Sequence[states.ShardedLeaf]) -> tuple[states.ShardedLeaf, ...]:
+        """Return the checkpoint's leaves, divided among partners as the model is; raise ConfigError if one can't be."""
         degrees = self._script_grid().degrees
         parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
         parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
@@ -220,7 +228,11 @@ class RowSaver(checkpoints.StateSaver):
     def _shard_reader(
         self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
     ) -> Callable[[Grid, int], torch.Tensor]:
-        """Replicas share their shard now, while a failure makes all of them begin again. Later, each loads alone."""
+        """Return a function that reads one shard of the checkpoint, given a grid and the shard's number.
+
+        Replicas share one read of their shard now, while a failure makes all of them begin again. Later, each loads
+        alone.
+        """
         table = read_once(readers, partial(read_table, folder))
         shared: dict[tuple[Grid, int], torch.Tensor] = {}
 
@@ -247,6 +259,7 @@ class RowSaver(checkpoints.StateSaver):
         return self._snapshot(self._digest())(path)
 
     def _snapshot(self, digest: str) -> Content:
+        """Return a function that writes this worker's parts of the committed snapshot to a folder."""
         snapshot = self._committed()
         unsharded, leaves = _with_frozen_leaves(snapshot)
         state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}

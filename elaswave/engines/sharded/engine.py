@@ -1,8 +1,9 @@
 """The engine for training loops whose model FSDP2 has sharded.
 
-A layer needs the rows of all workers, so all compute at the same time, in rounds of one batch each. When a worker is
-lost, the script must not see an error within its step: the rest of the step goes on with worthless values and counts as
-nothing. Then the others restore the state after the last step, cut for one worker less, and the step is offered again.
+A layer needs the local shards (the "rows") of all workers, so all compute at the same time, in rounds of one batch
+each. When a worker fails, the script must not see an error within its step: the rest of the step goes on with invalid
+values and counts as nothing. Then the others restore the state after the last step, resharded for one worker less, and
+the step is offered again.
 """
 
 import gc
@@ -62,7 +63,7 @@ Result = TypeVar("Result")
 
 
 class ShardedEngine(LoopEngine):
-    """Each worker has some rows of every sharded tensor, and copies of the rows of its neighbours.
+    """The engine in which each worker has a local shard of every sharded tensor, and copies of its neighbours'.
 
     Attributes:
         grid: how the members share the model now; `script_grid`: as the script has sharded it.
@@ -145,7 +146,10 @@ class ShardedEngine(LoopEngine):
         torch_patches.replace_gathers(self.whole_tensors)
 
     def leave(self, member: Member, error: BaseException | None) -> None:
-        """An error that a failure has caused would hit all survivors, and the state would be lost with them."""
+        """Leave the job; if a failure may have caused the script's error, first save the state and restart.
+
+        Such an error would hit all survivors, and the state would be lost with them.
+        """
         try:
             if self.may_stem_from_failure(error):
                 self.rows.script_error = f"{type(error).__name__}: {error}"
@@ -158,7 +162,7 @@ class ShardedEngine(LoopEngine):
         return isinstance(error, Exception) and not isinstance(error, ElasWaveError) and self._is_step_interrupted()
 
     def _is_step_interrupted(self) -> bool:
-        """Whether the script has computed with values that a failure has made invalid, and all have yet to recover."""
+        """Return whether the script has computed with values that a failure made invalid, and recovery is still due."""
         if self.loop.present_step is None or self.rows.is_restored or not self.member.views.is_recovered:
             return False
         try:
@@ -179,7 +183,7 @@ class ShardedEngine(LoopEngine):
     # -- what the script keeps ---------------------------------------------------------------------------------
 
     def mesh(self, partners: int) -> DeviceMesh:
-        """See `Job.mesh`."""
+        """Return a device mesh with the dimensions `dp` and `tp`; see `Job.mesh`."""
         data_parallel, remainder = divmod(dist.get_world_size(), max(1, partners))
         if remainder or partners < 1:
             why = f"can't divide {dist.get_world_size()} workers; give one of their divisors"
@@ -195,6 +199,7 @@ class ShardedEngine(LoopEngine):
         self.kept.add(thing)
 
     def gives_way(self) -> bool:
+        """Return whether another engine can take over, as nothing is kept yet; if so, remove the hooks in torch."""
         if self.kept.objects:
             return False
         self._leave_torch()
@@ -204,7 +209,7 @@ class ShardedEngine(LoopEngine):
         return self.has_begun or bool(torch_fsdp.units_of(self.kept.modules))
 
     def give_way_to(self, other: LoopEngine) -> None:
-        """The script knows `fully_shard`, and has not used it."""
+        """Hand the kept objects over to another engine, as the script has imported `fully_shard` but not used it."""
         self._leave_torch()
         other.on_stop = self.on_stop
         other.loop.kept.buffer_rules = self.kept.buffer_rules
@@ -218,7 +223,7 @@ class ShardedEngine(LoopEngine):
         self.whole_weights.close()
 
     def share_newly_kept(self) -> None:
-        """As far as they are not sharded."""
+        """Give the objects that were kept since the last loop the first worker's values, except sharded tensors."""
         loop = self.loop
         kept = self.kept
         workers = loop.workers
@@ -240,7 +245,10 @@ class ShardedEngine(LoopEngine):
             workers.run_together(share)
 
     def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
-        """Broadcast all but the sharded tensors of the kept objects from number `start` on; `takes`: and load it."""
+        """Broadcast the states of the kept objects from number `start` on, without their sharded tensors.
+
+        With `takes`, this worker also loads the states.
+        """
         group = self.loop.workers.group
         unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
         unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
@@ -254,11 +262,14 @@ class ShardedEngine(LoopEngine):
     # -- the state ---------------------------------------------------------------------------------------------
 
     def state_to_send(self) -> dict[str, Any]:
-        """What all workers have, with marks in place of sharded tensors."""
+        """Return the state that all workers have in common, with marks in place of sharded tensors."""
         return self.rows.present_state().unsharded
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
-        """This new worker gets its rows when it begins the next step together with the others."""
+        """Adopt the position in the training that another worker has sent.
+
+        This new worker gets its shard when it begins the next step together with the others.
+        """
         loop = self.loop
         adopt_position(loop, sent)
         loop.status.main_id = sent["main"]
@@ -291,6 +302,7 @@ class ShardedEngine(LoopEngine):
     # -- the course of a step ----------------------------------------------------------------------------------
 
     def before_loop(self) -> None:
+        """Check the kept models and optimizers, learn their meshes, and take over the collectives of new units."""
         kept = self.kept
         known_units = {id(unit) for _, unit in kept.units}
         kept.units = torch_fsdp.units_of(kept.modules)
@@ -324,7 +336,7 @@ class ShardedEngine(LoopEngine):
         self.whole_weights.before_loop()
 
     def _take_over(self, module: Any, unit: Unit, name: str) -> None:
-        """Let FSDP2 communicate by this engine."""
+        """Route the gathers and reductions of an FSDP2 unit through this engine."""
         reduce = Reduce(unit, partial(self._add_gradients, name))
         if self.syncs_within_batch.isdisjoint(unit.modules):
             torch_fsdp.reduce_each_batch(unit)
@@ -347,6 +359,7 @@ class ShardedEngine(LoopEngine):
             self.loop.workers.run_together(self._copy_first_rows)
 
     def _copy_first_rows(self) -> None:
+        """Take the first snapshot of a loop; initial workers first check that the job fits in memory."""
         self.whole_weights.after_restoring()
         if self.loop.status.is_founder:
             memory_check.check_hosts(self)
@@ -375,7 +388,7 @@ class ShardedEngine(LoopEngine):
         self.ahead.before_batches()
 
     def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
-        """See `Reduce`."""
+        """Add a unit's gradients to the sums; return whether the script is kept from reading `.grad`. See `Reduce`."""
         if (sums := self.gradients.sharded_sums) is None:
             return False
         self.check_lockstep(f"reduces the gradients of {name}")
@@ -390,7 +403,7 @@ class ShardedEngine(LoopEngine):
         return is_hidden
 
     def batch_weight(self) -> float | None:
-        """That of the batch that the script computes; None if another worker counts it."""
+        """Return the weight of the batch that the script computes; None if another worker counts that batch."""
         step = self.loop.present_step
         if step is None or not self.rounds.adds_gradients:
             return None
@@ -419,7 +432,10 @@ class ShardedEngine(LoopEngine):
         self.member.carrier.confirm(self.loop.workers.group)
 
     def agree(self) -> bool:
-        """That takes no message: after a loss, all begin the step again unless all are within its batches."""
+        """Count an agreement and return true, without any message.
+
+        None is needed: after a failure, all workers begin the step again unless all are within its batches.
+        """
         self.loop.workers.agreements += 1
         self.ahead.note_vote()
         return True
@@ -448,7 +464,10 @@ class ShardedEngine(LoopEngine):
         self.kept.by_row.begin(optimizer, callbacks)
 
     def agree_on_step(self) -> StepResult | None:
-        """A step counts when all copies of its rows are complete."""
+        """Snapshot and commit the step; return None if a failure means that it is offered again.
+
+        A step counts when all copies of its shards are complete.
+        """
         loop = self.loop
         step = loop.present_step
         assert step is not None
@@ -542,7 +561,7 @@ class ShardedEngine(LoopEngine):
 
     @property
     def is_live(self) -> bool:
-        """Whether the others compute the same now."""
+        """Whether the other workers run the same code now, so that they answer this worker's collectives."""
         return (
             self.has_begun
             and not self.has_lost_member
@@ -556,7 +575,9 @@ class ShardedEngine(LoopEngine):
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
 
     def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
-        """Run an operation that all workers do, each with those along some axes; false if that is in vain.
+        """Run a collective for the script among the workers along some axes; return whether its result is valid.
+
+        All workers call this, each for its own group.
 
         In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
         """
@@ -567,7 +588,10 @@ class ShardedEngine(LoopEngine):
     def carry_now(
         self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str, *, is_queued: bool = False
     ) -> None:
-        """The same for the engine's own purposes; raises PeerLost."""
+        """Run a collective among the workers along some axes. Unlike `carry`, this raises PeerLost.
+
+        The engine uses it for its own purposes.
+        """
         transport = self.member.carrier.order if is_queued else self.member.carrier.carry
         group = self.group_along(axes)
         transport(self.loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
@@ -584,17 +608,23 @@ class ShardedEngine(LoopEngine):
         return [*map(self.group_along, self.grid.carried_axes)]
 
     def launch_posted(self) -> None:
-        """Something follows that waits for other workers, which may be waiting for these messages."""
+        """Launch the sends and receives that the batch has posted.
+
+        Call this before waiting for other workers, which may be waiting for these messages.
+        """
         while self.posted:
             self.posted.popitem()[1].launch()
 
     @property
     def is_on_device(self) -> bool:
-        """Also if the shards are offloaded."""
+        """Whether some unit computes on an accelerator, even if its shards are offloaded."""
         return any(unit.device != CPU for _, unit in self.kept.units)
 
     def communicate(self, work: Callable[[], Result]) -> Result | None:
-        """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
+        """Run `work`, which communicates for the script, and return its result; None if the others can't answer.
+
+        A failure is noted instead of raised, as the script must not see it.
+        """
         self.swap.has_communicated |= not self.loop.status.is_computing
         if self.is_live and not self.served_check.is_on:
             try:
@@ -604,7 +634,10 @@ class ShardedEngine(LoopEngine):
         return None
 
     def for_shapes(self, work: Callable[..., Result]) -> Callable[..., Result]:
-        """The same function, which may communicate before the first loop: it gets the right shapes, but no values."""
+        """Wrap a function so that it may communicate before the first loop.
+
+        Its collectives then return the right shapes, but no valid values.
+        """
 
         def run(*arguments: Any, **options: Any) -> Result:
             wanted_before = self.wants_only_shapes
@@ -617,12 +650,12 @@ class ShardedEngine(LoopEngine):
         return run
 
     def check_all_do(self, activity: str) -> None:
-        """Outside of loops over batches, check that all workers have come to something that needs them all."""
+        """Check that all workers have come to the same collective `activity`; skipped in loops over batches."""
         if not self.rounds.all_batches:
             self.communicate(lambda: self.loop.workers.gather(activity, None))
 
     def check_lockstep(self, activity: str) -> None:
-        """In loops over batches, check that the workers' next collective is for the same block."""
+        """Check, in a loop over batches, that the workers' next collective is for the same block."""
         self.launch_posted()
         if self.rounds.all_batches:
             self.communicate(lambda: check_same_block(self.member, self.loop.workers.group, activity))
@@ -636,7 +669,10 @@ class ShardedEngine(LoopEngine):
 
     @contextmanager
     def needing_ranks(self, size: int) -> Iterator[None]:
-        """A step is repeated after a failure. Outside of steps, all restart from the last one."""
+        """Mark the code in this context as needing the evaluation shares of all `size` ranks.
+
+        After a failure within a step, that step is repeated. Outside of steps, all workers restart from the last step.
+        """
         if self.is_live and not self.loop.is_in_step and len(self.loop.workers.ids) < size:
             self.rows.restart_for_evaluation()
         before = self.rows.needs_all_ranks
@@ -654,7 +690,10 @@ class ShardedEngine(LoopEngine):
         raise LaunchError(f"{why}. The job ends after step {self.member.step}. {self.member.checkpoints.advice()}")
 
     def note_loss(self) -> None:
-        """A member was lost while the script computes; raises LaunchError if that can't be repeated."""
+        """Note that a member has failed while the script computes.
+
+        Raises LaunchError if the script's present work can't be repeated.
+        """
         self.has_lost_member = True
         if not (self.abandon_step() or self.rounds.all_batches or self.whole_tensors.repeats):
             self.rows.is_stranded = True
@@ -665,12 +704,12 @@ class ShardedEngine(LoopEngine):
         return self.loop.is_in_step
 
     def recover_in_step(self) -> bool:
-        """Restore the rows, and compute all batches of the step again.
+        """Restore the shards to compute all batches of the step again; return false if the step is abandoned.
 
-        The step is abandoned if the script has changed the rows since the last step, as in a second pass; if it holds
-        further rows, which it may have made for this step; or if others have passed its batches.
-        So it is in the loop of a framework's script, which keeps what it has made of the interrupted batch; and
-        with model-parallel groups, which may have to wait between two steps.
+        The step is abandoned if the script has changed its shards since the last step, as in a second pass; if it holds
+        further sharded tensors, which it may have made for this step; or if other workers have passed its batches.
+        It is also abandoned in the loop of a framework's script, which keeps what it has made of the interrupted batch;
+        and with model-parallel groups, which may have to wait between two steps.
         """
         loop = self.loop
         if self.script_grid.partners > 1:
@@ -697,7 +736,10 @@ class ShardedEngine(LoopEngine):
 
     @property
     def is_repeating_step(self) -> bool:
-        """Only once for a step: if it keeps losing workers, they must be replaced."""
+        """Whether the next step is offered again after a failure, so that new members wait until it counts.
+
+        This holds only once for a step: if workers keep failing in it, they must be replaced.
+        """
         return self._num_repeats == 1 and self.headroom.fit is Fit.STEP and not self.has_vacancy
 
     @property
@@ -708,14 +750,17 @@ class ShardedEngine(LoopEngine):
         return self.vacancy.must_wait() or self.headroom.must_wait()
 
     def drop_interrupted_work(self) -> None:
-        """Copies to the host that were queued before a failure must have ended."""
+        """Drop the checks, gradient sums and snapshot in transit that a failure has interrupted.
+
+        This waits until the copies to the host that were queued before the failure have ended.
+        """
         self.neighbours.forget()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.drop_totals()
         self.rows.snapshots.abort_transit()
 
     def begin_resharding(self) -> None:
-        """Process groups form meanwhile."""
+        """Drop interrupted work, and let the process groups form while the state is resharded."""
         self.drop_interrupted_work()
         _, first_unit = self.kept.units[0]
         self.member.carrier.prepare(self.loop.workers.group, self.carried_groups(), first_unit.device)
@@ -749,7 +794,10 @@ class ShardedEngine(LoopEngine):
             self.rows.snapshots.memory.prepare(snapshot_sizes)
 
     def _check_place(self) -> None:
-        """A script may remember which piece of a sequence it has, and which experts."""
+        """Raise Differs if this worker has built its model for another place in a model-parallel group.
+
+        A script may remember which piece of a sequence it has, and which experts.
+        """
         partners = self.script_grid.partners
         if dist.get_rank() % partners != self.member.rank % partners:
             raise Differs(
@@ -761,13 +809,14 @@ class ShardedEngine(LoopEngine):
         return worker_ids
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
-        """Those whose model-parallel groups are whole."""
+        """Return the workers whose model-parallel groups are complete."""
         view = self.member.view
         by_worker = view.ranks_by_worker() if view else {}
         ranks = [by_worker.get(worker_id, 0) for worker_id in worker_ids]
         return [*compress(worker_ids, have_partners(ranks, self.script_grid.partners))]
 
     def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
+        """Adopt the grid for these workers, and return the groups that it needs, by their axes."""
         if len(self.able_to_compute(worker_ids)) < len(worker_ids):
             return {}  # these members won't compute
         grid = fit_grid(self.script_grid, len(worker_ids))

@@ -34,14 +34,17 @@ CHUNK_BYTES = 2 << 20  # read at a time; it is digested while it is in the proce
 
 
 class FileShard(NamedTuple):
-    """Some `elements` of a parameter in its file, if it has one."""
+    """A range of a parameter's `elements` in the file that it was loaded from, if there is one."""
 
     region: FileRegion | None
     dtype: torch.dtype
     elements: range
 
     def read(self, target: torch.Tensor | None = None) -> int | None:
-        """Their digest, or None if they can't be read; fills the bytes of a `target` on any device."""
+        """Read the elements and return their digest, or None if they can't be read.
+
+        This also fills the bytes of a `target`, on any device.
+        """
         total = 0
         try:
             for start, chunk in self._chunks():
@@ -94,12 +97,12 @@ def _pieces_of_shards(
 
 
 def whole_digest(weight: torch.Tensor) -> int:
-    """That of `FrozenShard`, for a parameter that isn't sharded."""
+    """Return the digest that `FrozenShard.whole_digest` would have, for a parameter that isn't sharded."""
     return digest_of_all({"": flat(weight)})
 
 
 def replace_frozen_marks(state: Any, make: Callable[[int], Any]) -> Any:
-    """A state like this one in which `make` has replaced the marks of frozen parameters, given their number."""
+    """Return a copy of a state in which `make` has replaced the marks of frozen parameters, given their number."""
     if type(state) is tuple and state[:1] == (FROZEN,):
         return make(state[1])
     return map_items(state, lambda item: replace_frozen_marks(item, make))
@@ -138,7 +141,7 @@ class FrozenWeights:
         self._advice = advice
 
     def _parts(self) -> list[Any]:
-        """torch's `FSDPParam`s, by number."""
+        """Return the `FSDPParam`s of all units; a parameter's number is its index in this list."""
         return [part for _, unit in self._kept.units for part in unit.fsdp_params]
 
     def numbers_by_memory(self, numbers: Collection[int]) -> dict[Hashable, int]:
@@ -150,7 +153,10 @@ class FrozenWeights:
         return {parts[number].sharded_param: shard.whole_digest for number, shard in shards.items()}
 
     def equal_to_files(self) -> list[int]:
-        """The untrained parameters whose shards on this worker, as the script has made them, are in their files."""
+        """Return the numbers of the untrained parameters whose local shards equal their files.
+
+        The shards are compared as the script has made them.
+        """
         if self._kept.grid.partners > 1:
             return []  # their parameters are cut twice
         trained = {id(parameter) for parameter in self._kept.parameters() if parameter.requires_grad}
@@ -163,7 +169,7 @@ class FrozenWeights:
         return [number for number, source in candidates.items() if source.read() == digests.get(number, 0)]
 
     def start_digests(self, numbers: Collection[int], read: Read = fetch_all) -> Digests:
-        """Of this worker's shards as they are in memory, by number."""
+        """Start to digest the local shards of these parameters as they are in memory, keyed by number."""
         digests = Digests(read)
         parts = self._parts()
         weights = [parts[number].sharded_param for number in numbers]
@@ -204,7 +210,12 @@ class FrozenWeights:
         return shards
 
     def _refuse_other_files(self, group: Group, part: Any, expected: int) -> NoReturn:
-        """A sum doesn't tell whose file is wrong, so each worker reads all of this parameter."""
+        """Raise Differs on the workers whose file of a parameter is wrong; Unrecoverable if that singles out none.
+
+        A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter.
+
+        A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter.
+        """
         whole = _shard_of(part, 1, 0)
         name = self._kept.names_by_id()[id(part.sharded_param)]
         why = _why_changed(f"the frozen weight {name}", whole.region)
@@ -217,6 +228,9 @@ class FrozenWeights:
 
 
 def changed_numbers(shards: Mapping[int, FrozenShard], digests: Digests) -> list[int]:
-    """The parameters that the script has changed on this worker; `digests`: see `FrozenWeights.start_digests`."""
+    """Return the numbers of the frozen parameters that the script has changed on this worker.
+
+    `digests`: see `FrozenWeights.start_digests`.
+    """
     results = digests.results()
     return [number for number, shard in shards.items() if results.get(number, 0) != shard.own_digest]

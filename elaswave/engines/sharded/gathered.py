@@ -1,4 +1,4 @@
-"""Lets parameters of FSDP2 be whole for a while. Scripts hold them, so they remain the same objects."""
+"""Lets parameters of FSDP2 be unsharded for a while. Scripts hold them, so they remain the same objects."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -50,7 +50,10 @@ def is_gathered(parameter: Any) -> bool:
 
 @contextmanager
 def as_shards() -> Iterator[None]:
-    """For the engine's own work, such as a recovery, while the script has gathered parameters."""
+    """Let the parameters that the script has gathered act as sharded ones again in this context.
+
+    The engine needs that for its own work, such as a recovery.
+    """
     parameters = [parameter for parameter, _ in _open.values() if is_gathered(parameter)]
     for parameter in parameters:
         parameter.__class__ = DTensor
@@ -63,7 +66,9 @@ def as_shards() -> Iterator[None]:
 
 @contextmanager
 def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifies: bool) -> Iterator[None]:
-    """All workers enter this together. Blocks whose parameters are all among these then need no other worker.
+    """Let sharded parameters act as unsharded ones in this context, which all workers enter together.
+
+    Blocks whose parameters are all among these then need no other worker.
 
     Args:
         main_modifies: all keep what the main worker changes; otherwise changes are dropped.
@@ -95,7 +100,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
 
 
 def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]:
-    """In the dtype in which the model computes."""
+    """Gather unsharded copies of the parameters, in the dtype in which the model computes."""
     wholes = list[nn.Parameter]()
     for part in parts:
         sharded = part.sharded_param
@@ -117,7 +122,10 @@ def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]
 
 
 def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequence[torch.Tensor]) -> None:
-    """Elements that haven't changed keep the further digits of their shard."""
+    """Copy the main worker's unsharded values into the local shards.
+
+    Elements that haven't changed keep the higher precision of their shard.
+    """
 
     def broadcast() -> None:
         group = engine.loop.workers.group

@@ -16,7 +16,7 @@ NOW_DIVIDED = "the checkpoint is of a run with another expert parallelism, or no
 
 
 class Degrees(NamedTuple):
-    """The neighbours that divide a tensor before its rows are cut: one of the experts, and any other."""
+    """How many neighbouring workers divide a tensor before it is sharded: `experts` for experts, else `tensor`."""
 
     tensor: int = 1
     experts: int = 1
@@ -24,7 +24,9 @@ class Degrees(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """Workers in order of rank: partners next to each other, and the shards of one replica before the next replica.
+    """The arrangement of the workers into replicas, shards and model-parallel partners.
+
+    In order of rank, partners are next to each other, and the shards of one replica come before the next replica.
 
     Attributes:
         replicas: workers that have the same part of the state.
@@ -44,6 +46,7 @@ class Grid:
 
     @classmethod
     def of_one_group(cls, tensor: int, context: int, experts: int) -> "Grid":
+        """Return the grid of a single model-parallel group with these degrees of parallelism."""
         partners = math.lcm(tensor * context, experts)
         return cls(1, 1, partners, context, experts, partners // (tensor * context))
 
@@ -66,7 +69,7 @@ class Grid:
 
     @property
     def exchanges_tokens(self) -> bool:
-        """Whether it has context or expert parallelism."""
+        """Whether the grid has context or expert parallelism."""
         return self.context > 1 or self.experts > 1
 
     @property
@@ -75,28 +78,28 @@ class Grid:
         return self.tensor < self.partners
 
     def num_addends(self, num_batches: int) -> int:
-        """The most gradients that a step adds up for one parameter."""
+        """Return the most gradients that a step adds up for one parameter."""
         fewest_partners = min(self.degrees) if self.experts > 1 else self.tensor
         return math.ceil(num_batches / self.batches) * self.partners // fewest_partners
 
     def divided_by(self, partners: int) -> "Grid":
-        """The same workers, as they share a tensor that so many neighbours have divided."""
+        """Return the grid in which the same workers share a tensor that is divided among `partners` neighbours."""
         return Grid(self.replicas, self.num_parts // partners, partners)
 
     def coordinates(self, rank: int) -> tuple[int, int, int]:
-        """Numbers of the replica, the shard and the partner."""
+        """Return the numbers of a rank's replica, shard and partner."""
         unit, partner = divmod(rank, self.partners)
         return unit // self.shards, unit % self.shards, partner
 
     def part_of(self, rank: int) -> int:
-        """Number of the part of the state that a worker has."""
+        """Return the number of the part of the state that a rank holds."""
         return rank % self.num_parts
 
     # -- axes: the ways in which the workers of a process group may differ -----------------------------------------
 
     @property
     def inner_axes(self) -> tuple[str, ...]:
-        """Those that keep their sizes when groups come and go."""
+        """The axes within a model-parallel group, which keep their sizes when groups come and go."""
         return (*WITHIN_GROUP, "partners") if self.exchanges_tokens else ("partners",)
 
     @property
@@ -104,7 +107,7 @@ class Grid:
         return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
 
     def rows_axes(self, num_shards: int) -> str:
-        """Those along which the rows of a tensor are cut into so many shards."""
+        """Return the axes along which a tensor with so many shards is sharded."""
         if not self.exchanges_tokens:
             return "shards"
         return "dense shards" if num_shards * self.tensor == self.num_parts else "expert shards"
@@ -116,13 +119,13 @@ class Grid:
 
     @property
     def carried_axes(self) -> list[str]:
-        """Those along which NCCL connects the workers: what the engine needs, and the dimensions of usual meshes."""
+        """The axes along which NCCL connects the workers: those that the engine and usual device meshes need."""
         of_data = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
         wanted = *self.all_rows_axes, "replicas", *self.inner_axes, *of_data
         return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:
-        """Size of a mesh's dimension along some axes, and the distance of its ranks."""
+        """Return the size of a mesh's dimension along some axes, and the distance between its ranks."""
         of_batch = self.tensor * self.context
         distance, span = {
             "": (self.size, self.size),
@@ -144,13 +147,13 @@ class Grid:
         return span // distance, distance
 
     def ranks_along(self, axes: str, rank: int) -> tuple[int, ...]:
-        """The ranks of those that differ from a worker only along some axes."""
+        """Return the ranks that differ from `rank` only along some axes, including `rank` itself."""
         size, distance = self.stride(axes)
         first = rank - rank // distance % size * distance
         return tuple(range(first, first + size * distance, distance))
 
     def axes_of(self, size: int, distance: int, name: str | None = None) -> str:
-        """The axes that a dimension of a mesh stands for, given `stride`; empty if there are none.
+        """Return the axes that a mesh's dimension stands for, given its `stride`; empty if there are none.
 
         In a job of one group, only its name tells a dimension within the group from one that grows with the job.
         """
@@ -162,7 +165,10 @@ class Grid:
 
 @lru_cache(maxsize=16)
 def fit_grid(wanted: Grid, workers: int) -> Grid:
-    """The grid for another number of workers: no part is larger than wanted, if possible, and nobody is left over."""
+    """Return the grid for another number of workers.
+
+    No part is larger than wanted, if possible, and no model-parallel group is left over.
+    """
     units = workers // wanted.partners
     least = units if wanted.replicas == 1 else min(wanted.shards, units)
     shards = next(count for count in range(least, units + 1) if units % count == 0)
@@ -170,14 +176,14 @@ def fit_grid(wanted: Grid, workers: int) -> Grid:
 
 
 def have_partners(ranks: Sequence[int], partners: int) -> list[bool]:
-    """Whether the whole model-parallel group of each worker is among them."""
+    """Return for each rank whether its whole model-parallel group is among `ranks`."""
     units = [rank // partners for rank in ranks]
     sizes = Counter(units)
     return [sizes[unit] == partners for unit in units]
 
 
 def lacking_ranks(ranks: Sequence[int], partners: int) -> list[list[int]]:
-    """For each model-parallel group of which some workers are among these, and others not: the ranks of the others."""
+    """Return the missing ranks of each model-parallel group that is only partly among `ranks`."""
     present = {*ranks}
     firsts = sorted({rank - rank % partners for rank in ranks})
     return [*filter(None, (sorted({*range(first, first + partners)} - present) for first in firsts))]

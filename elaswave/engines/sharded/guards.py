@@ -1,4 +1,4 @@
-"""Sharded tensors that a script must not use, as they don't hold what it takes them for."""
+"""Guards against the use of sharded tensors that don't hold what the script takes them for."""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -27,21 +27,27 @@ NOT_KEPT = (
 
 
 class BatchGradients:
-    """The `.grad` that FSDP2 sets in backward: it is not the batch's gradient, which has gone into the sums by then."""
+    """Keeps the script from using the `.grad` that FSDP2 sets in backward.
+
+    It is not the batch's gradient, which has gone into the sums by then.
+    """
 
     def __init__(self) -> None:
         self._expected: dict[nn.Parameter, bool] = {}
         self._watched: dict[nn.Parameter, torch.Tensor | None] = {}
 
     def expect(self, parameters: Iterable[nn.Parameter], *, counts: bool) -> None:
-        """FSDP2 is about to set these gradients; unless the step `counts`, the script may do anything with them."""
+        """Note that FSDP2 is about to set these gradients. Unless the step `counts`, the script may use them freely."""
         for parameter in parameters:
             self._remove(parameter)
             parameter.grad = None
             self._expected[parameter] = counts
 
     def watch(self, parameter: nn.Parameter) -> None:
-        """Called whenever a parameter has got a gradient."""
+        """Replace a parameter's new gradient by a placeholder that raises when it is used, if the step counts.
+
+        This hook is called whenever a parameter has got a gradient. Raises NotElastic if none was expected.
+        """
         if parameter not in self._expected:
             reason = "gets a gradient outside of its module's forward, as from a penalty on model.parameters()"
             remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
@@ -75,7 +81,10 @@ def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
 
 
 def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> None:
-    """A forward hook with `dp_mesh_dims`: a mean over the batches of all workers depends on their number."""
+    """Raise NotElastic if a module returns a DTensor of all workers' batches; a forward hook for `dp_mesh_dims`.
+
+    A mean over these batches would depend on the number of workers.
+    """
     data_parallel = {*dims.shard_names, *dims.replicate_names}
     for tensor in tree_leaves(output):
         if is_sharded(tensor) and not data_parallel.isdisjoint(tensor.device_mesh.mesh_dim_names or ()):
@@ -85,7 +94,7 @@ def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> No
 
 
 class UnkeptTensors:
-    """Sharded tensors of the script that are no part of the state: nobody has copies of their rows.
+    """The script's sharded tensors that are no part of the state, so that no worker has copies of their shards.
 
     Most are left over in variables, and never used again. So they are not refused, but watched.
     """
@@ -96,7 +105,10 @@ class UnkeptTensors:
         self._has_warned = False
 
     def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
+        """Return the sharded tensors that share no memory with the `state`, the kept objects or their gradients.
+
+        This searches all objects of the process.
+        """
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
         unkept = _apart_from(torch_fsdp.all_tensors(), [*state, *self._parameters(), *gradients])
         if unkept:
@@ -105,7 +117,10 @@ class UnkeptTensors:
         return [*filter(self._kept.is_sharded, unkept)]
 
     def watch(self, state: Sequence[torch.Tensor], *, refuses: bool) -> None:
-        """A step has ended: refuse their use in a later one; or only warn, so that no training is thrown away."""
+        """Watch the unkept tensors after a step, to refuse their use in a later one.
+
+        Without `refuses` their use only warns, so that no training is thrown away.
+        """
         for tensor in self.find(state):
             if not torch_fsdp.is_watched(tensor):
                 torch_fsdp.watch(tensor, partial(self._used, tuple(tensor.shape), refuses=refuses))
@@ -118,7 +133,10 @@ class UnkeptTensors:
             log.warning(f"a tensor of shape {shape} {with_remedy(*NOT_KEPT)}")
 
     def aliases(self, state: Sequence[torch.Tensor]) -> Aliases:
-        """Before the rows are cut anew: all sharded tensors, and which parameter or tensor of the `state` each is."""
+        """Return all sharded tensors, each with the number of the parameter or `state` tensor that it aliases, if any.
+
+        Call this before resharding, and `renew` after it.
+        """
         numbers = dict[object, int]()
         for number, tensor in enumerate([*self._parameters(), *state]):
             numbers.setdefault(torch_fsdp.memory_of(tensor), number)
@@ -126,7 +144,10 @@ class UnkeptTensors:
         return [(tensor, numbers.get(torch_fsdp.memory_of(tensor))) for tensor in tensors]
 
     def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, rows_move: bool) -> None:
-        """Let other names for kept tensors, as in a `state_dict()`, follow them. If `rows_move`, all else is void."""
+        """Point the aliases of kept tensors, as in a `state_dict()`, to the resharded tensors.
+
+        If `rows_move`, all other sharded tensors are invalid, and raise when they are used.
+        """
         renewed = [*self._parameters(), *state]
         for tensor, number in aliases:
             if number is not None:
@@ -139,7 +160,7 @@ class UnkeptTensors:
 
 
 def _apart_from(tensors: Iterable[torch.Tensor], known: Iterable[Any]) -> list[torch.Tensor]:
-    """The sharded tensors that share their memory with none of the `known` values."""
+    """Return the sharded tensors that share their memory with none of the `known` values."""
     memories = {*map(torch_fsdp.memory_of, filter(is_sharded, known))}
     return [tensor for tensor in tensors if torch_fsdp.memory_of(tensor) not in memories]
 

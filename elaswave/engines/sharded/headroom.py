@@ -34,7 +34,10 @@ class Fit(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Footprint:
-    """What depends on the number of workers, on each device; `accumulates`: it computes several batches in a step."""
+    """The memory on each device that depends on the number of workers.
+
+    `accumulates`: the device computes several batches in a step.
+    """
 
     state_bytes: int
     sums_bytes: int
@@ -42,7 +45,10 @@ class Footprint:
 
 
 def fit_of(wanted: Footprint, proven: Footprint, spare_bytes: int) -> Fit:
-    """`proven`: of a step that has left `spare_bytes` of the device unused."""
+    """Return what a device has room for with the `wanted` footprint.
+
+    `proven` is the footprint of a step that has left `spare_bytes` of the device unused.
+    """
     state_growth = wanted.state_bytes - proven.state_bytes
     growth = state_growth + wanted.sums_bytes - proven.sums_bytes
     beside_activations = proven.sums_bytes if wanted.accumulates and not proven.accumulates else 0
@@ -52,8 +58,10 @@ def fit_of(wanted: Footprint, proven: Footprint, spare_bytes: int) -> Fit:
 
 
 class Headroom:
-    """Attributes:
-    fit: of the present members' shards, on the fullest device.
+    """Estimates from the peak memory of past steps whether the present members' shards fit on their devices.
+
+    Attributes:
+        fit: of the present members' shards, on the fullest device.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -65,7 +73,7 @@ class Headroom:
         self._proven_grid: Grid | None = None  # with the fewest shards in which this worker has completed a step
 
     def note_peak(self) -> None:
-        """Scripts reset the device's own statistics when they log them."""
+        """Record the device's peak memory. Scripts reset the device's own statistics when they log them."""
         self._peak_bytes = max(self._peak_bytes, peak_memory(self._member.device))
 
     def note_step(self) -> None:
@@ -74,7 +82,10 @@ class Headroom:
         self._proven_grid = min(self._proven_grid or grid, grid, key=lambda grid: (grid.shards, grid.size))
 
     def decide(self, snapshot: ShardVersion) -> None:
-        """Collective. Those that have measured a step decide for all."""
+        """Agree on what the devices have room for with this snapshot's shards, and set `fit`. Collective.
+
+        The workers that have measured a step decide for all.
+        """
         if self._member.device == CPU:
             return
         reports = gather_json(self._loop.workers.group, [self._own_fit(snapshot), self._proven_grid is not None])
@@ -108,7 +119,10 @@ class Headroom:
         return fit_of(footprint(engine.grid), footprint(self._proven_grid or engine.script_grid), spare_bytes)
 
     def must_wait(self) -> bool:
-        """Between two steps. Saves the state and raises LaunchError when no replacement has come. Collective."""
+        """Return whether the workers must wait for a replacement, between two steps, as a step would not fit.
+
+        Saves the state and raises LaunchError when no replacement has come. Collective.
+        """
         if self.fit is Fit.STEP:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"

@@ -18,14 +18,20 @@ NAME = "elaswave-snapshot"  # of the files in memory
 
 
 class Handle(NamedTuple):
-    """By which another process finds a buffer. The `token` tells it from a later file with the same two numbers."""
+    """The reference by which another process finds a buffer.
+
+    The `token` tells the buffer from a later file with the same pid and descriptor.
+    """
 
     pid: int
     descriptor: int
     token: str
 
     def map(self, num_bytes: int) -> torch.Tensor | None:
-        """The buffer, which now outlives its owner, and which no write here changes; None if that isn't allowed."""
+        """Map the buffer into this process, and return it; None if that isn't allowed.
+
+        The buffer then outlives its owner, and no write here changes it.
+        """
         path = f"/proc/{self.pid:d}/fd/{self.descriptor:d}"
         with suppress(OSError):
             if os.readlink(path) == f"/memfd:{NAME}-{self.token} (deleted)":
@@ -48,11 +54,11 @@ class _Buffer:
 
     @property
     def is_used(self) -> bool:
-        """Whether a tensor is on it, perhaps in a checkpoint's writer or a pending message."""
+        """Whether a tensor uses the buffer, perhaps in a checkpoint's writer or a pending message."""
         return self._user() is not None
 
     def resize(self, num_bytes: int) -> None:
-        """The file keeps the pages that it has."""
+        """Resize the buffer and map it again. Its file keeps the pages that it has."""
         self.memory = b""
         try:
             os.ftruncate(self._file.descriptor, num_bytes)
@@ -94,7 +100,10 @@ class ShardMemory:
         self._preparation.start()
 
     def empty(self, num_bytes: int, capacity: int) -> torch.Tensor:
-        """`capacity`: the size of a new buffer, and the most that an older one may keep."""
+        """Return an uninitialized flat shard of `num_bytes` in an unused buffer, or in a new one.
+
+        `capacity`: the size of a new buffer, and the most that an older one may keep.
+        """
         if self._preparation is not None:
             self._preparation.join()
         if not num_bytes:
@@ -118,5 +127,5 @@ class ShardMemory:
         self._buffers = [buffer for buffer in self._buffers if buffer.is_used]
 
     def release(self) -> None:
-        """Leave the memory to those who have its shards."""
+        """Forget all buffers; their memory lives on for as long as shards use it."""
         self._buffers = []

@@ -42,7 +42,9 @@ RESCALED = (
 
 
 class RoundAssignment(BatchAssignment):
-    """All workers compute equally many batches. Who has none in the last round repeats one, which counts as nothing.
+    """The assignment of batches in rounds, so that all workers compute equally many.
+
+    A worker that has no batch in the last round repeats one, which counts as nothing.
 
     A model-parallel group gets consecutive batches, whichever group it is: its experts see their tokens together. Of
     the tensor-parallel workers that compute the same piece of a batch, the first reports it.
@@ -70,7 +72,7 @@ class RoundAssignment(BatchAssignment):
 
     @property
     def _sharers(self) -> int:
-        """The workers that get the same batch."""
+        """The number of workers that get the same batch."""
         return self.partners // self.batches_at_once
 
     @property
@@ -142,7 +144,7 @@ class ShardedKept(Kept):
 
     @cached_property
     def device(self) -> torch.device:
-        """Where the script has put its shards: the CPU if they are offloaded."""
+        """The device on which the script has put its shards: the CPU if they are offloaded."""
         _, first_unit = self.units[0]
         return first_unit.fsdp_params[0].sharded_param.device
 
@@ -192,7 +194,7 @@ class ShardedKept(Kept):
         return parameters if len(kinds) == 1 else sorted(parameters, key=is_sharded)
 
     def is_sharded(self, tensor: Any) -> bool:
-        """Whether a tensor is cut like some parameter, unlike activations that tensor-parallel partners share."""
+        """Return whether a tensor is sharded like some parameter, unlike activations of tensor-parallel partners."""
         if not is_sharded(tensor):
             return False
         parameters = (part.sharded_param for _, unit in self.units for part in unit.fsdp_params)
@@ -205,7 +207,7 @@ class ShardedKept(Kept):
         return not self.grid.coordinates(self.rank)[0]
 
     def spoken_for(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Those for whose parts this worker speaks: no one before it has the same."""
+        """Return the tensors whose local values this worker counts in a total, as no lower rank has the same values."""
         replica, _, partner = self.grid.coordinates(self.rank)
         if replica or not self.rank:
             return [] if replica else [*tensors]
@@ -214,7 +216,7 @@ class ShardedKept(Kept):
         return [tensor for tensor in sharded if not partner or _speaks_for(leaf_of(tensor, degrees), partner)]
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
-        """Its `total` is this worker's part of the digest of all weights."""
+        """Start to digest the weights; the result's `total` is this worker's part of the digest of all weights."""
         weights = self.module_parameters()
         shardings = tuple(
             sharding_of(weight) if isinstance(weight, DTensor) else (None, *form_of(weight))
@@ -235,7 +237,10 @@ def _speaks_for(leaf: states.ShardedLeaf, partner: int) -> bool:
 
 @lru_cache(maxsize=4)
 def _pieces_of_weights(names: tuple[str, ...], shardings: tuple[Any, ...], grid: Grid, rank: int) -> tuple[Piece, ...]:
-    """Those for which a worker speaks; the placements of a weight that isn't sharded are None."""
+    """Return the pieces of the weights that a rank digests: those that no lower rank has.
+
+    The placements of a weight that isn't sharded are None.
+    """
     replica, _, partner = grid.coordinates(rank)
     pieces = list[Piece]()
     for name, sharding in zip(names, shardings, strict=True):
@@ -254,7 +259,7 @@ def _pieces_of_weights(names: tuple[str, ...], shardings: tuple[Any, ...], grid:
 
 
 class ShardedGradients(Gradients):
-    """Sums of plain parameters and of sharded ones."""
+    """The gradient sums of a job that has both plain and sharded parameters."""
 
     def __init__(self, engine: "ShardedEngine", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
         super().__init__(engine.kept, engine.member.config.training.numerics)
@@ -275,7 +280,10 @@ class ShardedGradients(Gradients):
         return self._with_direct_sends[members]
 
     def _is_all_to_all(self, group: Group) -> bool:
-        """Whether these workers compute a batch together, or are those among which the receiver rounds; see `sums`."""
+        """Return whether each worker of a group sends to every other one.
+
+        That holds for workers that compute a batch together, and for those among which the receiver rounds; see `sums`.
+        """
         engine = self._engine
         if not engine.kept.units:  # it has given way to another engine, as the script only imports `fully_shard`
             return False
@@ -310,7 +318,10 @@ class ShardedGradients(Gradients):
 
     @property
     def are_retained(self) -> bool:
-        """Only for the ranks of a script's own loop, and within a limit, as these are whole gradients."""
+        """Whether the sums keep the batches' gradients, so that they can add them again with other scales.
+
+        They do only for the ranks of a script's own loop, and within a limit, as these gradients are unsharded.
+        """
         loop = self._engine.loop
         if not loop.ranks.sharded.are_complete:
             return False
@@ -330,12 +341,15 @@ class ShardedGradients(Gradients):
         return True
 
     def close(self) -> None:
-        """The garbage collector doesn't see through the hooks of the sums, so they would keep the model for good."""
+        """Remove the hooks of the sums.
+
+        The garbage collector doesn't see through them, so they would keep the model for good.
+        """
         if self.sharded_sums is not None:
             self.sharded_sums.close()
 
     def restart(self, *, proven: bool) -> None:
-        """Forget an interrupted comparison; all workers must know alike whether there will be another."""
+        """Forget an interrupted determinism check. `proven`, the same on all workers, tells that no other follows."""
         self.is_proven = proven
         self._compared = []
         self._first_digests = None

@@ -19,7 +19,7 @@ from elaswave.state.states import ShardedLeaf
 
 
 def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torch.device) -> None:
-    """Free weights and optimizer state, with the other names that they have; the next weights will be on `device`.
+    """Free the shards of weights and optimizer state, and their aliases; the next weights will be on `device`.
 
     Other kept objects keep their tensors, as they may load in place.
     """
@@ -33,7 +33,10 @@ def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torc
 
 
 def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> Any:
-    """The state with tensors in place of its marks. Weights are copied straight into their parameters."""
+    """Return the state with sharded tensors in place of its marks.
+
+    Weights are copied straight into their parameters.
+    """
     parameters = [part.sharded_param for _, unit in kept.units for part in unit.fsdp_params]
     memories = {*map(memory_of, parameters)}
     device = parameters[0].device
@@ -53,7 +56,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
 
 @contextmanager
 def preserving_states(kept: ShardedKept) -> Iterator[None]:
-    """Kept objects whose unsharded values change in this context load their present states again.
+    """Undo changes to the unsharded values of kept objects in this context, by loading their states again.
 
     A checkpoint that is written in an interrupted step has the states of the last snapshot, but the variables of that
     moment. Some of those lie within kept objects, such as a Trainer's count of steps.
@@ -69,7 +72,7 @@ def preserving_states(kept: ShardedKept) -> Iterator[None]:
 def _marked_weights(
     kept: ShardedKept, unsharded: Mapping[str, Any]
 ) -> Iterator[tuple[torch.Tensor, tuple[int, ShardedLeaf]]]:
-    """The sharded tensors of the kept modules, each with what its mark in the state says."""
+    """Yield each sharded tensor of the kept modules, with the number and the leaf of its mark in the state."""
     for module, state in zip(kept.objects, unsharded["kept"], strict=False):
         if isinstance(module, nn.Module) and isinstance(state, Mapping):
             for name, weight in kept.module_states.state_of(module).items():

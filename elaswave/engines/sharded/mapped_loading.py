@@ -38,12 +38,13 @@ _init_sharded_param = FSDPParam._init_sharded_param
 
 
 def read_shards_only() -> None:
-    """From now on."""
+    """Patch `fully_shard` for good, so that it reads only the local shard of a parameter that is mapped from a file."""
     _fsdp_init._move_states_to_device = _move_unmapped  # pyrefly: ignore [bad-assignment]
     FSDPParam._init_sharded_param = _shard_parameter  # pyrefly: ignore [bad-assignment]
 
 
 def _move_unmapped(parameters: list[nn.Parameter], *others: Any) -> None:
+    """Move parameters to the device as FSDP2 does, except those mapped from files, whose regions are noted."""
     regions = zip(parameters, regions_of(parameters), strict=True)
     _unread.update({parameter: region for parameter, region in regions if region and parameter.ndim})
     _move_states_to_device([parameter for parameter in parameters if parameter not in _unread], *others)
@@ -52,6 +53,10 @@ def _move_unmapped(parameters: list[nn.Parameter], *others: Any) -> None:
 def _shard_parameter(
     part: FSDPParam, parameter: nn.Parameter, device: torch.device, placement: Any, info: Any, *others: Any
 ) -> None:
+    """Shard a parameter as FSDP2 does; of one that is mapped from a file, note the file and read only the shard.
+
+    With a custom placement, the whole parameter is read.
+    """
     if (region := _unread.pop(parameter, None)) is not None:
         source_regions[part] = region
     if region is None or device.type == "cpu":
@@ -67,7 +72,7 @@ def _shard_parameter(
 
 
 def _shard_on_device(parameter: nn.Parameter, device: torch.device, info: Any) -> torch.Tensor:
-    """A whole tensor of which only the rows are filled that torch keeps."""
+    """Return a full-size tensor on the device in which only the local shard, which torch keeps, is filled."""
     rows = rows_of(len(parameter), getattr(info, "shard_mesh_size", 1), getattr(info, "shard_mesh_rank", 0))
     whole = torch.empty(parameter.shape, dtype=parameter.dtype, device=device)
     whole[rows.start : rows.stop].copy_(parameter.detach()[rows.start : rows.stop])

@@ -1,4 +1,4 @@
-"""Sharded master weights of a model that stays whole, as with ZeRO-1 and 2; `whole_weights` trains such models.
+"""Sharded master weights of a model that stays unsharded, as with ZeRO-1 and 2; `whole_weights` trains such models.
 
 Optimizers, snapshots and checkpoints have the masters, under the names of the model's parameters. They have the fields
 of FSDP2's units and parameters that the engine reads, so it treats both alike. Between steps each whole weight equals
@@ -31,7 +31,9 @@ _by_whole: "WeakValueDictionary[int, Master]" = WeakValueDictionary()
 
 
 class Master:
-    """One parameter. Its shard is a view of the whole weight, unless it has another dtype or device.
+    """The sharded master of one parameter, whose unsharded weight is `whole`.
+
+    Its shard is a view of that weight, unless it has another dtype or device.
 
     Attributes:
         is_stale: the master has changed, and the whole weight lacks the rows of the other workers.
@@ -75,14 +77,18 @@ class Master:
         torch_fsdp.point_to(self.sharded_param, self._new_shard())
 
     def publish(self) -> None:
-        """The master has changed: so do this worker's rows of the whole weight."""
+        """Copy the changed master into this worker's rows of the unsharded weight, and mark the other rows as stale."""
         self.is_stale = True
         self._version = self.sharded_param._version
         if not self.is_view:
             self._rows_in(self.whole).copy_(own_rows(self.sharded_param))
 
     def adopt_changes(self) -> None:
-        """Take the elements that the script has changed in the whole weight; the others keep their further digits."""
+        """Copy the elements that the script has changed in the unsharded weight into the master.
+
+        The other elements keep their higher precision. If the script has changed the master itself, that is published
+        instead.
+        """
         if self.sharded_param._version != self._version:  # through the groups of an optimizer
             self.publish()
         elif not self.is_view:
@@ -91,12 +97,15 @@ class Master:
             shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
 
     def assign(self, value: torch.Tensor) -> None:
-        """Set both from a whole tensor."""
+        """Set both the unsharded weight and the master from an unsharded tensor."""
         self.whole.data.copy_(value.detach())
         own_rows(self.sharded_param).copy_(self._rows_in(value))
 
     def follow_freezing(self) -> None:
-        """The script freezes the whole weight, and a state that is loaded freezes the master."""
+        """Give the unsharded weight and the master the same `requires_grad`, following the one that has changed.
+
+        The script freezes the unsharded weight, and a state that is loaded freezes the master.
+        """
         if self.whole.requires_grad != self.sharded_param.requires_grad:
             self.whole.requires_grad_(not self._is_trained)
             self.sharded_param.requires_grad_(not self._is_trained)
@@ -114,12 +123,12 @@ class Bucket:
         self.device = masters[0].whole.device
 
     def reshard(self) -> None:
-        """The engine calls this before it reads the masters."""
+        """Bring the masters' `requires_grad` up to date; the engine calls this before it reads the masters."""
         for master in self.fsdp_params:
             master.follow_freezing()
 
     def packed(self, gradients: Mapping[Master, torch.Tensor]) -> torch.Tensor:
-        """A row for each shard, as in FSDP2's reductions; zeros stand for missing gradients."""
+        """Pack gradients into a row for each shard, as FSDP2 does to reduce them; zeros stand for missing gradients."""
         shards = self.mesh_info.shard_mesh_size
         trained = torch_fsdp.trained_parts(self)
         widths = [master.padded_sharded_param_size.numel() for master in trained]
@@ -152,6 +161,7 @@ def add_masters(
 
 
 def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
+    """Split the masters into consecutive runs of at most `limit` elements; a larger master is a run by itself."""
     runs = list[list[Master]]()
     room = -1
     for master in masters:
@@ -175,13 +185,16 @@ def master_of(parameter: Any) -> Master | None:
 
 
 def optimized(parameter: Any) -> Any:
-    """What an optimizer has for a parameter of any model."""
+    """Return the tensor that an optimizer has for a parameter: its master's sharded parameter, or else itself."""
     return parameter if (master := master_of(parameter)) is None else master.sharded_param
 
 
 @contextmanager
 def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -> Iterator[None]:
-    """In this context models have their masters as parameters, as if FSDP2 had sharded them."""
+    """Let models have their masters as parameters in this context, as if FSDP2 had sharded them.
+
+    With `are_written`, the masters are published at its end.
+    """
     tables = [module._parameters for model in models if _by_whole for module in model.modules()]
     places = [(table, name, master) for table in tables for name in table if (master := master_of(table[name]))]
     for table, name, master in places:
@@ -196,7 +209,10 @@ def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -
 
 
 def fill_from_owners(workers: CollectiveGroup, wholes: Sequence[torch.Tensor]) -> None:
-    """Complete tensors of one dtype, of which each worker has its own rows. These stay, also if the gather fails."""
+    """Fill unsharded tensors of one dtype with the rows that each worker has of them, by an all-gather.
+
+    This worker's own rows stay, even if the gather fails.
+    """
     if workers.size == 1:
         return
     widths = [_padded_shard(whole.shape, workers.size).numel() for whole in wholes]
@@ -217,7 +233,7 @@ def _padded_shard(shape: torch.Size, shards: int) -> torch.Size:
 
 
 def _same_elements(columns: torch.Tensor, whole: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Pairs of views: of a buffer that has a padded shard in each row, and of the whole tensor."""
+    """Yield pairs of views of the same elements: in a buffer with a padded shard in each row, and in `whole`."""
     width = columns.shape[1]
     num_full, rest = divmod(whole.numel(), width or 1)
     yield columns[:num_full], whole.view(-1)[: num_full * width].view(num_full, width)

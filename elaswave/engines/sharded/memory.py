@@ -14,7 +14,7 @@ BLOCK_WIDTH = 10  # bytes for each element of a block in FSDP2's backward pass: 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSize:
-    """Of the whole model; with tensor parallelism, of one partner's part.
+    """The sizes of the whole model; with tensor parallelism, of one partner's part.
 
     Attributes:
         state_bytes: trained weights and their optimizers' state.
@@ -39,31 +39,37 @@ def sum_width(numerics: Numerics) -> int:
 
 
 def resident_bytes(model: ModelSize, shards: int) -> float:
-    """On a device between two steps."""
+    """Return the bytes that stay on a device between two steps."""
     sharded_bytes = 0.0 if model.is_offloaded else model.state_bytes + model.frozen_bytes - model.viewed_bytes
     return model.whole_bytes + sharded_bytes / shards
 
 
 def device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:
-    """The expected peak: the largest block is rounded and reduced beside the sums of an earlier batch."""
+    """Return the expected peak of a device's memory.
+
+    At that peak, the largest block is rounded and reduced beside the sums of an earlier batch.
+    """
     width = sum_width(numerics)
     of_block = (BLOCK_WIDTH + width) * model.block_elements
     return resident_bytes(model, shards) + width * model.trained_elements / shards + of_block
 
 
 def least_device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:
-    """What every step after the first one reaches, whatever its batches, precision and order of blocks."""
+    """Return a lower bound of a device's peak memory.
+
+    Every step after the first one reaches it, whatever its batches, precision and order of blocks.
+    """
     summed_elements = max(model.trained_elements / shards, model.block_elements)
     return resident_bytes(model, shards) + sum_width(numerics) * summed_elements
 
 
 def shards_of_buffers(shards: int) -> int:
-    """The number of shards that the buffers for snapshots are sized for."""
+    """Return the number of shards that the buffers for snapshots are sized for."""
     return shards - (shards >= SPARE_FROM)
 
 
 def host_bytes(model: ModelSize, shards: int, remote_copies: float, *, is_pinned: bool = True) -> float:
-    """Snapshots of the worker's own shard and of those from other nodes, and an offloaded state.
+    """Return a worker's host memory: for snapshots of its shard and of those from other nodes, and offloaded state.
 
     Unless they are pinned, buffers take only the pages that are written.
     """

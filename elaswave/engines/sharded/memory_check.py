@@ -73,11 +73,15 @@ def check_devices(engine: "ShardedEngine") -> None:
 
 
 def _shards(engine: "ShardedEngine") -> int:
-    """A worker that has failed at the start changes no verdict, and so no result."""
+    """Return the number of shards to judge by: at least as many as the script has asked for.
+
+    So a worker that has failed at the start changes no verdict, and hence no result.
+    """
     return max(engine.grid.shards, engine.script_grid.shards)
 
 
 def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -> None:
+    """Judge the model's size, and act on the verdict: refuse the job, narrow its sums, or warn. Collective."""
     workers = engine.loop.workers
     weights = size_of_weights(engine)
 
@@ -97,14 +101,17 @@ def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -
 
 
 def _elements(engine: "ShardedEngine", parameter: torch.Tensor) -> int:
-    """As a share of each worker of a model-parallel group."""
+    """Return a parameter's number of elements per worker of a model-parallel group, before it is sharded."""
     grid = engine.script_grid
     leaf = leaf_of(parameter, grid.degrees)
     return math.prod(leaf.partner_shape) * leaf.partners // grid.partners
 
 
 def size_of_weights(engine: "ShardedEngine") -> ModelSize:
-    """Without the optimizers' state. Until the first snapshot, all frozen weights count as being in files."""
+    """Return the size of the kept models without the optimizers' state.
+
+    Until the first snapshot, all frozen weights count as being in files.
+    """
     stepped = {id(parameter) for parameter in engine.kept.parameters() if parameter.requires_grad}
     blocks = list[int]()
     trained_bytes = 0
@@ -133,7 +140,7 @@ def size_of_weights(engine: "ShardedEngine") -> ModelSize:
 
 
 def _optimizer_bytes(engine: "ShardedEngine") -> int:
-    """Of their state after the first step."""
+    """Return the bytes of state that the optimizers have for the sharded parameters after the first step."""
     sharded = {id(part.sharded_param) for _, unit in engine.kept.units for part in unit.fsdp_params}
     total = 0
     for optimizer in engine.kept.optimizers:

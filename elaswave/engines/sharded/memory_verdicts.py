@@ -39,7 +39,10 @@ class Verdict(NamedTuple):
 def judge_devices(
     model: ModelSize, shards: int, numerics: Numerics, capacity: int, *, may_narrow: bool, is_resumed: bool
 ) -> Verdict:
-    """`capacity`: of the smallest device. A resumed run keeps its numerics."""
+    """Return the verdict on whether a step fits in device memory, with a remedy if it may not.
+
+    `capacity`: the bytes of the smallest device. A resumed run keeps its numerics.
+    """
     needed = device_bytes(model, shards, numerics)
     if needed <= capacity:
         return Verdict(Outcome.FITS)
@@ -66,7 +69,10 @@ def _more_shards(model: ModelSize, numerics: Numerics, capacity: int) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
-    """Where a worker runs. The workers of a node share its control group, and several nodes may share a machine."""
+    """The node and machine on which a worker runs, with their memory limits.
+
+    The workers of a node share its control group, and several nodes may share a machine.
+    """
 
     node: str
     machine: str
@@ -82,7 +88,10 @@ class Host:
 def judge_hosts(
     model: ModelSize, shards: int, hosts: Sequence[Host], copies: int, routes_of: Callable[[int], Routes]
 ) -> Verdict:
-    """`hosts`: by rank; `routes_of`: for a number of copies."""
+    """Return the verdict on whether the snapshots fit in host memory, with a remedy if they don't.
+
+    `hosts`: by rank. `routes_of` returns the routes for a number of copies.
+    """
     if not (problem := _shortage(model, shards, hosts, routes_of(copies))):
         return Verdict(Outcome.FITS)
     remedy = "give the job more memory or more nodes, or freeze parameters"
@@ -94,7 +103,7 @@ def judge_hosts(
 
 
 def _shortage(model: ModelSize, shards: int, hosts: Sequence[Host], routes: Routes) -> str:
-    """Describes the first container or machine that is too small; empty if there is none."""
+    """Describe the first container or machine that is too small; empty if there is none."""
     remote_copies = Counter(holder for owner, holder in routes if hosts[owner].node != hosts[holder].node)
     needs = dict[tuple[str, str], list[float]]()
     for rank, host in enumerate(hosts):

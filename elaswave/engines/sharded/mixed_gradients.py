@@ -1,11 +1,12 @@
-"""With context or expert parallelism, a worker's gradients come from the losses of its whole model-parallel group.
+"""Weights of batches under context or expert parallelism, which mixes the gradients of a model-parallel group.
 
-They can't be weighed apart afterwards. So each backward pass begins with its loss's share of the group's mean weight,
-and the sums get that mean. With equal weights, the pass is the script's own.
+A worker's gradients come from the losses of its whole group, and can't be weighed apart afterwards. So each backward
+pass begins with its loss's share of the group's mean weight, and the sums get that mean. With equal weights, the pass
+is the script's own.
 
-That needs gradients in proportion to the loss. So the proof of a batch begins its first pass with twice the share, and
-halves the weight: the bits are the same, unless some function injects a gradient of its own. An adapter that knows such
-a function passes the factor on to it.
+That needs gradients in proportion to the loss. So the determinism check (the "proof") of a batch begins its first pass
+with twice the share, and halves the weight: the bits are the same, unless some function injects a gradient of its own.
+An adapter that knows such a function passes the factor on to it.
 """
 
 import statistics
@@ -43,7 +44,7 @@ UNCHECKED = (
 
 
 class Weights(NamedTuple):
-    """Of the present batch: as the script has given it, the mean in the group, and the factor for its losses."""
+    """The present batch's weight as the script has given it, the group's mean weight, and the factor for its losses."""
 
     given: float
     mean: float
@@ -51,7 +52,9 @@ class Weights(NamedTuple):
 
 
 class MixedGradients:
-    """The engine calls the methods that have the names of its own.
+    """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
+
+    The engine calls the methods that have the names of its own.
 
     Attributes:
         tell_factor: gets that of a batch's losses, before each backward pass.
@@ -101,6 +104,7 @@ class MixedGradients:
     def _backward(
         self, backward: Callable[..., None], tensors: Any, grad_tensors: Any = None, *arguments: Any, **options: Any
     ) -> None:
+        """Run torch's `backward` with the batch's losses times their factor; after a failure, drop its errors."""
         engine = self._engine
         if self._loop.status.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
@@ -129,7 +133,10 @@ class MixedGradients:
         return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
 
     def _factor(self, *, may_double: bool) -> float:
-        """The group's first backward pass of a batch takes one exchange between its hosts."""
+        """Return the factor for the present batch's losses.
+
+        In the first backward pass of a batch, this takes one exchange between the hosts of the group.
+        """
         engine = self._engine
         step = self._loop.present_step
         if self._weights is None and step is not None:

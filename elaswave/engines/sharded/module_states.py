@@ -1,4 +1,4 @@
-"""The states of modules whose `state_dict()` hooks compute, as to split a fused layer: their parameters themselves.
+"""Takes a module's own parameters as its state if its `state_dict()` hooks compute, as to split a fused layer.
 
 A state is taken after every step, and must be this worker's own shards: a hook that gathers would need all others.
 """
@@ -29,7 +29,10 @@ MARK = "is_without_hooks"  # attribute of such a state; older checkpoints have w
 
 
 class ModuleStates:
-    """Hooks that only rename stay in effect, and so do torch's own."""
+    """Takes and loads the states of kept modules, without the hooks that gather or copy sharded parameters.
+
+    Hooks that only rename stay in effect, and so do torch's own.
+    """
 
     def __init__(self) -> None:
         self._hooked = dict[nn.Module, list[nn.Module]]()  # by kept module, its parts whose hooks are hidden
@@ -47,7 +50,7 @@ class ModuleStates:
                 self._hooked[module] = []
 
     def state_of(self, kept_object: Any) -> Any:
-        """That of a module may have its parameters themselves."""
+        """Return a kept object's `state_dict()`. A module's state may contain its parameters themselves, undetached."""
         if not isinstance(kept_object, nn.Module):
             return kept_object.state_dict()
         # Detaching a sharded parameter takes longer than all else. A module's own method may lack that option.
@@ -60,7 +63,10 @@ class ModuleStates:
 
     @contextmanager
     def loading(self, module: nn.Module, state: Any) -> Iterator[None]:
-        """The context in which a module loads a state."""
+        """Let a module load a state in this context, into its masters if it has any.
+
+        Hooks that were hidden when the state was taken are hidden again.
+        """
         hooked = [module] if getattr(state, MARK, False) else []
         with self.hooks_hidden(*hooked), showing_masters([module], are_written=True):
             yield

@@ -1,4 +1,4 @@
-"""In a step that is checked for wrong results, holders step rows from their snapshots, too; see `twins`."""
+"""Checks an optimizer's step for wrong results: the holders of a shard's snapshot step it, too; see `twins`."""
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class Neighbours:
-    """All members call each method at the same point."""
+    """Repeats a sample of the neighbours' optimizer steps, and compares the digests.
+
+    All members call each method at the same point.
+    """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -30,7 +33,11 @@ class Neighbours:
         self._verified = []
 
     def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
-        """An optimizer is about to step; hooks of the script must not see twins in some steps only."""
+        """Add twins of the neighbours' shards to an optimizer that is about to step, and return the step's callbacks.
+
+        Return None if this step isn't checked. An optimizer with hooks never is, as the script's hooks must not see
+        twins in some steps only.
+        """
         engine = self._engine
         if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
             return None
@@ -67,7 +74,10 @@ class Neighbours:
     def verify(
         self, optimizer: torch.optim.Optimizer, parameters: Mapping[int, Mapping[int, nn.Parameter]]
     ) -> Callable[[], None]:
-        """Digest the `parameters` of each owner; the result does so again after the step. See `wrong_steppers`."""
+        """Digest each owner's `parameters` before the step, and return a function that digests them after it.
+
+        See `wrong_steppers`.
+        """
         digests = Digests(self._engine.member.mesh.read)
         self._verified.append(([*parameters], digests))
         for owner, its_parameters in parameters.items():
@@ -80,7 +90,7 @@ class Neighbours:
         return end
 
     def step_digests(self) -> list[StepDigests]:
-        """Of the optimizer steps that were checked since the last commit."""
+        """Return the digests of the optimizer steps that were checked since the last commit."""
         part_of = self._engine.grid.part_of
         step_digests = list[StepDigests]()
         for call, (owners, digests) in enumerate(self._verified):
@@ -95,7 +105,7 @@ class Neighbours:
         return [pending for _, digests in self._verified for pending in digests.pending_reads()]
 
     def wrong_steppers(self, reports: Sequence[Sequence[Any]]) -> tuple[str, ...]:
-        """From the `step_digests` of all: ids of the workers whose optimizers have been outvoted."""
+        """Return the ids of the workers whose optimizers were outvoted, given the `step_digests` of all workers."""
         self._verified = []
         ranks = outvoted([[StepDigests(*row) for row in report] for report in reports])
         if len(ranks) == len(reports) > 2:  # no processor is faulty in all workers at once

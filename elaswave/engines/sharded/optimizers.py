@@ -1,4 +1,4 @@
-"""Steps of optimizers on this worker's rows alone.
+"""Lets optimizers step this worker's local shards as plain tensors.
 
 torch would dispatch each operation for sharded tensors, which takes longer than computing it, and longer still when the
 members have just changed. For optimizers whose results depend on more than a row, see `whole_steps`.
@@ -29,7 +29,7 @@ from elaswave.state.states import copy_state, map_either
 
 
 def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Parameter, nn.Parameter]) -> None:
-    """Give an optimizer sharded parameters in place of the whole ones that it was made for; its state follows."""
+    """Give an optimizer sharded parameters in place of the unsharded ones that it was made for; its state follows."""
     for group in optimizer.param_groups:
         for whole in group["params"]:
             if whole in sharded_of and (state := optimizer.state.pop(whole, None)):
@@ -41,14 +41,20 @@ def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Paramete
 
 
 def _widened(value: Any, whole: nn.Parameter, sharded: nn.Parameter) -> Any:
-    """With mixed precision a shard is wider than the weight was, and torch would widen the state when it loads it."""
+    """Widen a state tensor that has the parameter's shape to the shard's dtype; return other values as they are.
+
+    With mixed precision a shard is wider than the weight was, and torch would widen the state when it loads it.
+    """
     if isinstance(value, torch.Tensor) and value.is_floating_point() and value.shape == whole.shape:
         return value.to(torch.promote_types(value.dtype, sharded.dtype))
     return value
 
 
 def shard_state(optimizer: torch.optim.Optimizer) -> None:
-    """However a constructor has made it: shard what has the shape of a sharded parameter, and leave the rest plain."""
+    """Shard the optimizer's state tensors that have the shape of their sharded parameter, and leave the rest plain.
+
+    It doesn't matter how a constructor has made the state.
+    """
     for parameter, state in optimizer.state.items():
         if isinstance(parameter, torch.Tensor) and is_sharded(parameter):
             for name, value in state.items():
@@ -67,20 +73,23 @@ def _sharded_like(parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor
 
 
 def _plain_if_replicated(tensor: Any) -> torch.Tensor:
-    """`parameter.new_zeros(size)` is a DTensor of which every worker has all."""
+    """Return the local tensor of a fully replicated DTensor, such as `parameter.new_zeros(size)`; others unchanged."""
     is_replicated = is_sharded(tensor) and all(placement.is_replicate() for placement in tensor.placements)
     return own_rows(tensor) if is_replicated else tensor
 
 
 class StepCallbacks(NamedTuple):
-    """Are called in the step of an optimizer."""
+    """Functions that are called during the step of an optimizer."""
 
     at_end: Callable[[], None] | None = None  # when it has its sharded parameters again
     on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
 class _OpenStep(NamedTuple):
-    """By id of what stands for them in a step: the sharded `parameters`, and their `states` before that."""
+    """An optimizer's step in progress, with the sharded `parameters` and their `states` before the step.
+
+    Both are keyed by the id of the plain parameter that stands in.
+    """
 
     parameters: dict[int, nn.Parameter]
     states: dict[int, dict[str, Any] | None]
@@ -93,7 +102,7 @@ class _OpenStep(NamedTuple):
 
 
 class RowwiseSteps:
-    """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
+    """Lets optimizers see this worker's local shards as plain parameters, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
         self._open_steps = list[_OpenStep]()
@@ -103,7 +112,10 @@ class RowwiseSteps:
         self._hook.remove()
 
     def begin(self, optimizer: torch.optim.Optimizer, callbacks: StepCallbacks | None = None) -> None:
-        """The device waits meanwhile, so this avoids calls for each parameter, and hashing a tensor is one."""
+        """Replace an optimizer's sharded parameters and state by plain local shards, until its step ends.
+
+        The device waits meanwhile, so this avoids calls for each parameter, and hashing a tensor is such a call.
+        """
         sharded = list[Any]()
         plain = list[nn.Parameter]()
         for group in optimizer.param_groups:
@@ -130,7 +142,7 @@ class RowwiseSteps:
 
     @contextmanager
     def shown_to(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
-        """In this context the optimizer sees them, too."""
+        """Let an optimizer see plain local shards in this context, as it does in a step."""
         self.begin(optimizer)
         try:
             yield
@@ -138,6 +150,7 @@ class RowwiseSteps:
             self._end(optimizer)
 
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Give an optimizer its sharded parameters and state back, and call the step's `at_end`."""
         if not self._open_steps:
             return
         step = self._open_steps.pop()  # none within a step that another one calls
@@ -158,7 +171,7 @@ class RowwiseSteps:
 def _replace_entries(
     table: dict[Any, Any], old_keys: Sequence[Any], new_keys: Sequence[Any], values: Iterable[Any]
 ) -> None:
-    """Empty values are left out."""
+    """Replace the entries of `old_keys` in a table by those of `new_keys`; empty values are left out."""
     old_ids = {*map(id, old_keys)}
     others = [entry for entry, its_id in zip(table.items(), map(id, table), strict=True) if its_id not in old_ids]
     new_entries = [entry for entry in zip(new_keys, values, strict=True) if entry[1]]

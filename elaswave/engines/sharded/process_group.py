@@ -53,7 +53,10 @@ class Alone:
             x.fill_(len(NOTHING))  # perhaps the size of an object
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """A worker gets back what it has sent, if that fits: so its counts of tokens fit the tokens that it gets."""
+        """Fill each receive with what was sent to the same rank if the sizes match, and otherwise with zeros.
+
+        So a worker's counts of tokens fit the tokens that it gets.
+        """
         sent = dict(sends)
         for rank, target in receives:
             if rank in sent and sent[rank].numel() == target.numel():
@@ -62,17 +65,17 @@ class Alone:
                 target.zero_()
 
     def all_reduce(self, x: torch.Tensor) -> None:
-        """The sum is worthless in any case."""
+        """Leave the tensor as it is: the sum is invalid in any case."""
 
     def send(self, x: torch.Tensor, dst: int, tag: int = 0) -> None:
-        """Nobody waits for it."""
+        """Send nothing, as no worker waits for the message."""
 
     def barrier(self) -> None:
-        """Nobody waits."""
+        """Return at once, as no worker waits."""
 
 
 class JobGroup(ElasticProcessGroup):
-    """All members with the state, as torch sees them, or those along some `axes` of their `Grid`.
+    """A torch process group of all members with the state, or of those along some `axes` of their `Grid`.
 
     Within a step, operations never fail: if a member is lost, they return at once with worthless values, see `Alone`.
     """
@@ -99,7 +102,10 @@ class JobGroup(ElasticProcessGroup):
         return CarriedGroup(engine, engine.group_along(self._axes))
 
     def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
-        """torch calls this for a group of some members, such as those of a mesh's dimension."""
+        """Return a group of some members, or None if this worker isn't among them.
+
+        torch calls this, for example for a mesh's dimension.
+        """
         if self.getRank() not in ranks:
             return None
         grid = self._engine.grid
@@ -118,7 +124,10 @@ class JobGroup(ElasticProcessGroup):
         return name_of(self)
 
     def _get_backend(self, device: torch.device) -> Any:
-        """From torch 2.14 on, `batch_isend_irecv` asks for one, to find out whether it coalesces."""
+        """Return this group as its own backend.
+
+        From torch 2.14 on, `batch_isend_irecv` asks for one, to find out whether it coalesces.
+        """
         return self
 
     def getRank(self) -> int:
@@ -132,7 +141,7 @@ class JobGroup(ElasticProcessGroup):
 
     # pyrefly: ignore [bad-override]
     def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        """DTensor gathers by this one."""
+        """Gather each input into its output, one after another. DTensor gathers through this method."""
         self.check("allgather_base")
         return self.run(partial(_for_each, ElasticProcessGroup._allgather_base), (outputs, inputs, opts))
 
@@ -148,7 +157,10 @@ class JobGroup(ElasticProcessGroup):
         return self._post("recv", tensors, srcRank, tag)
 
     def _post(self, name: str, tensors: Any, rank: int, tag: int) -> dist.Work:
-        """In a batch, messages of a model-parallel group are matched by their order, as NCCL does it."""
+        """Run a send or receive; within a batch and a model-parallel group, post it to travel with the others.
+
+        Posted messages are matched by their order, as NCCL does it.
+        """
         self.check(name)
         engine = self._engine
         if not (engine.is_live and engine.rounds.all_batches and self._axes and self._axes in engine.grid.inner_axes):
@@ -161,7 +173,10 @@ class JobGroup(ElasticProcessGroup):
         return posted
 
     def run(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
-        """One of `ElasticProcessGroup`, whose last argument may be torch's options."""
+        """Run an operation of `ElasticProcessGroup`, whose last argument may be torch's options.
+
+        In a batch, an asynchronous operation on a device runs in a side stream.
+        """
         engine = self._engine
         if not (engine.is_live and engine.rounds.all_batches):
             return self._survive(operation, arguments)
@@ -173,6 +188,10 @@ class JobGroup(ElasticProcessGroup):
 
     @torch.no_grad()
     def _survive(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
+        """Run an operation; if a worker fails in it, note that, and run the operation again with `Alone`.
+
+        While the script writes a distributed checkpoint, PeerLost is raised instead.
+        """
         try:
             return operation(self, *arguments)
         except PeerLost:
@@ -182,11 +201,18 @@ class JobGroup(ElasticProcessGroup):
             return operation(self, *arguments)
 
     def _has_skipped_loop(self) -> bool:
-        """A run that resumes without a replay passes the code behind its earlier loops, and nobody hears that."""
+        """Return whether the script is past a loop that it has skipped, as in a run that resumes without a replay.
+
+        No other worker hears the collectives of the code there.
+        """
         loop = self._engine.loop
         return loop.status.index >= 0 and loop.is_catching_up
 
     def check(self, operation: str) -> None:
+        """Raise ConfigError if the script may not use this operation here.
+
+        Also make the step wait for its snapshot if the operation is not to be repeated.
+        """
         if self._thread != threading.get_ident() and not in_backward():
             reason = "is used by another thread than the one that has joined the job"
             raise NotElastic("torch.distributed", operation, reason, "call it from that one")

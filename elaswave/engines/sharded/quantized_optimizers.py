@@ -42,7 +42,10 @@ Wholes = Mapping[nn.Parameter, nn.Parameter]  # that this worker steps, by shard
 
 
 class Bitsandbytes:
-    """Its state has plain tensors; but it knows parameters by their identity and position."""
+    """An adapter for an optimizer of bitsandbytes.
+
+    Its state has plain tensors, but it knows parameters by their identity and position.
+    """
 
     def __init__(self, optimizer: Any) -> None:
         BITSANDBYTES_SETTINGS.check()
@@ -51,7 +54,10 @@ class Bitsandbytes:
 
     @contextmanager
     def stepping(self, wholes: Wholes) -> Iterator[None]:
-        """Enter it while the optimizer's groups still have the sharded parameters."""
+        """Let the unsharded copies have the settings of their sharded parameters in this context.
+
+        Enter it while the optimizer's groups still have the sharded parameters.
+        """
         optimizer = self._optimizer
         if not optimizer.initialized:
             optimizer.check_overrides()
@@ -66,13 +72,16 @@ class Bitsandbytes:
         del optimizer.get_config
 
     def first_state(self, whole: nn.Parameter, number: int, index: int) -> dict[str, Any]:
-        """Of the parameter with this `index` in the group with this `number`."""
+        """Return the initial state for `whole`, the parameter with this `index` in the group with this `number`."""
         self._optimizer.init_state(self._optimizer.param_groups[number], whole, number, index)
         return self._optimizer.state.pop(whole)
 
 
 class Torchao:
-    """Its moments are subclasses of tensors. Their parts are kept as bytes, which no cast by torch changes."""
+    """An adapter for torchao's quantized Adam, whose moments are subclasses of tensors.
+
+    Their codes and scales are kept as bytes, which no cast by torch changes.
+    """
 
     def __init__(self, optimizer: Any) -> None:
         TORCHAO_STATES.check()
@@ -82,6 +91,7 @@ class Torchao:
 
     @contextmanager
     def stepping(self, wholes: Wholes) -> Iterator[None]:
+        """Build the quantized moments from their codes and scales for this context, and take them apart after it."""
         states = self._optimizer.state
         for whole in wholes.values():
             state = states[whole]
@@ -103,7 +113,10 @@ Quantizer = Bitsandbytes | Torchao
 
 
 def quantizer_of(optimizer: Any) -> Quantizer | None:
-    """None for all other optimizers, also for subclasses of these, and for those that round at random."""
+    """Return the adapter for an optimizer that quantizes its state.
+
+    Return None for all others, also for subclasses of these optimizers, and for those that round at random.
+    """
     kind = type(optimizer)
     if kind.__module__.startswith("bitsandbytes.optim."):
         return Bitsandbytes(optimizer)
@@ -112,7 +125,10 @@ def quantizer_of(optimizer: Any) -> Quantizer | None:
 
 
 def _in_parts(state: Mapping[str, Any]) -> dict[str, Any]:
-    """With one byte for each element, so that codes of 4 bits have the shape of their parameter, too."""
+    """Return a state with each quantized moment split into its codes and its scales.
+
+    Codes take one byte for each element, so that those of 4 bits have the shape of their parameter, too.
+    """
     parts = {name: value for name, value in state.items() if not hasattr(value, "codes")}
     for name in [name for name in MOMENTS if name in state and name not in parts]:
         moment = state[name]
@@ -124,7 +140,7 @@ def _in_parts(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _fill(moment: Any, codes: torch.Tensor, scales: torch.Tensor) -> None:
-    """The inverse of `_in_parts`."""
+    """Copy codes and scales into a quantized moment; the inverse of `_in_parts`."""
     if moment.codes.numel() < moment.numel():
         high, low = codes.view(-1, 2).unbind(-1)
         codes = high << 4 | low
@@ -133,6 +149,6 @@ def _fill(moment: Any, codes: torch.Tensor, scales: torch.Tensor) -> None:
 
 
 def _undo_casts(optimizer: Any) -> None:
-    """`load_state_dict` gives all tensors the dtype of their parameter."""
+    """Turn codes and scales back into bytes, as `load_state_dict` gives all tensors the dtype of their parameter."""
     for state in optimizer.state.values():
         state.update({name: value.byte() for name, value in state.items() if name.endswith((CODES, SCALES))})

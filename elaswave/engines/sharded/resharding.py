@@ -1,4 +1,4 @@
-"""Which bytes of a state each shard has, and how they move when it is cut anew (pure).
+"""Computes which bytes of a state each shard has, and how they move when the state is resharded (pure).
 
 torch cuts every tensor into chunks of rows. So a worker finds its own part of a plan by arithmetic, and never looks at
 the shards of all.
@@ -19,7 +19,7 @@ from elaswave.state.zero.layout import Layout, Transfer
 
 
 def unit_sizes(leaves: Sequence[ShardedLeaf]) -> tuple[int, ...]:
-    """The bytes of what each partner has of each tensor."""
+    """Return the bytes that each model-parallel partner has of each tensor."""
     return tuple(leaf.num_bytes for leaf in leaves for _ in range(leaf.partners))
 
 
@@ -43,7 +43,7 @@ class RowShards(Sequence[Ranges]):
         return self._known[part]
 
     def overlaps(self, part: int, num_shards: int) -> Iterator[tuple[int, Range]]:
-        """The bytes of a part, ascending, each range with the part that has it among another number of shards."""
+        """Yield a part's byte ranges in ascending order, each with the part that has it among `num_shards` shards."""
         grid = self._grid
         for (num_rows, row_bytes, partners), first in zip(self._matrices, self._offsets, strict=False):
             index, partner = divmod(part, partners)
@@ -72,7 +72,7 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
 
 
 def divided_anew(stored: ShardedLeaf, parameters: Sequence[ShardedLeaf]) -> ShardedLeaf | None:
-    """How to cut a checkpoint's tensor for a model with these parameters; None if its bytes would have to move.
+    """Return how to divide a checkpoint's tensor for a model with these parameters; None if bytes would have to move.
 
     They needn't where partners divide the first dimension, as those of experts do.
     """
@@ -94,7 +94,7 @@ def transfers_of(
     grid: Grid,
     receivers: Mapping[int, str],
 ) -> list[Transfer]:
-    """What one worker keeps, receives and sends, ascending.
+    """Return the ranges of bytes that one worker keeps, receives and sends in a resharding, in ascending order.
 
     Args:
         holders: for each part of the old cut, the ids of the workers that have it; they take turns.

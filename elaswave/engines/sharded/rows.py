@@ -1,4 +1,7 @@
-"""The rows of the last committed step, here and on neighbours; after a loss they are cut anew for the survivors."""
+"""The shards ("rows") of the last committed step, and their resharding for the survivors of a failure.
+
+They are held on this worker and on its neighbours.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -61,7 +64,7 @@ LOST_WITH_HOLDERS = "a worker has failed together with all that had snapshots of
 
 
 class _StepDigests(NamedTuple):
-    """Of this worker's shards: its part of the digest of all `weights`, and one for each `frozen` parameter."""
+    """Digests of this worker's shards: its part of that of all `weights`, and one for each `frozen` parameter."""
 
     weights: Digests
     frozen: Digests
@@ -76,7 +79,7 @@ class _Live(NamedTuple):
 
 
 class _Fetched(NamedTuple):
-    """A state in the present grid; `digest`: that all shards must add up to, if it has one."""
+    """A restored state, sharded for the present grid. `digest`: what those of all shards must add up to, if known."""
 
     draft: ShardVersion
     own_shard: torch.Tensor
@@ -91,12 +94,12 @@ class _FrozenChanged(Exception):
 
 
 def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
-    """The frozen parameters of which every worker that begins the job has found its shard in a file."""
+    """Return the frozen parameters of which every initial worker has found its shard in a file."""
     return sorted(set.intersection(*({*report["in_files"]} for report in reports if report["in_files"] is not None)))
 
 
 def _have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
-    """Whether some state is more than what each script has made for itself."""
+    """Return whether some worker has a snapshot, beyond the initial state that its own script has made."""
     return any(cut >= 0 for report in reports for _, cut in report["agreed"])
 
 
@@ -105,7 +108,7 @@ def _whole_digest(of_shard: int, grid: Grid) -> Summary:
 
 
 class CommittedRows:
-    """What this worker goes back to after a loss, and how it gets there.
+    """The committed shards that this worker goes back to after a failure, and the recovery that restores them.
 
     Attributes:
         copies: of each worker's rows, on others.
@@ -168,9 +171,10 @@ class CommittedRows:
             return split_state(state, grid.degrees, self._frozen_weights.numbers_by_memory(frozen))
 
     def has_changed(self, state: SplitState) -> bool:
-        """Whether the script has changed sharded tensors since they were copied.
+        """Return whether the script has changed sharded tensors since their snapshot.
 
-        Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
+        Version counters also tell of changes in other workers' shards, but not of changes by `torch._foreach_*` or
+        `.data`; digests find these.
         """
         if self._live is None:
             return False
@@ -182,6 +186,7 @@ class CommittedRows:
         return snapshot.start_digest(snapshot.own_part, pieces_of(state.tensors)).total != digest
 
     def _note_live(self, tensors: Sequence[torch.Tensor]) -> None:
+        """Record that the script's tensors equal the newest snapshot, for `has_changed`."""
         snapshot = self.snapshots.newest
         digest = snapshot.digests[snapshot.own_part]
         self._live = _Live(replace(snapshot, shards={}), digest, [(tensor, tensor._version) for tensor in tensors])
@@ -209,6 +214,10 @@ class CommittedRows:
     def _copy(
         self, frozen: Mapping[int, FrozenShard], activity: str, digests: _StepDigests, *, may_travel: bool
     ) -> None:
+        """Digest the local shards, exchange reports, and publish the snapshot. Collective.
+
+        Raises _FrozenChanged if some worker has changed one of the `frozen` parameters.
+        """
         engine = self._engine
         snapshots = self.snapshots
         read = self._member.mesh.read
@@ -238,13 +247,17 @@ class CommittedRows:
             self.snapshots.publish(self._with_digests(draft, own_shard), own_shard)
 
     def _with_digests(self, draft: ShardVersion, own_shard: torch.Tensor) -> ShardVersion:
-        """Collective."""
+        """Return the draft with the digests of this worker's shard and of the whole state. Collective."""
         digest = draft.start_digest(draft.own_part, [own_shard]).total
         _, summaries = exchange(self._loop.workers.group, None, state=_whole_digest(digest, draft.grid))
         return replace(draft, digests={draft.own_part: digest}, whole_digest=summaries["state"])
 
     def _report_step(self, activity: str, draft: ShardVersion, of_shard: int, digests: _StepDigests) -> ShardVersion:
-        """The draft with its digests, if no optimizer was outvoted, and its frozen parameters are in their files."""
+        """Exchange the step's digests with all workers, and return the draft with them.
+
+        The update is refused if some worker's optimizer was outvoted. Raises _FrozenChanged if frozen parameters differ
+        from their files.
+        """
         workers = self._loop.workers
         neighbours = self._engine.neighbours
         ranks = self._loop.ranks.sharded
@@ -273,7 +286,7 @@ class CommittedRows:
     def _draft(
         self, unsharded: Any, leaves: tuple[ShardedLeaf, ...], frozen: Mapping[int, FrozenShard], cut: int
     ) -> ShardVersion:
-        """A snapshot in the present grid, without its shards."""
+        """Return a snapshot for the present grid that has no shards yet."""
         grid = self._engine.grid
         return ShardVersion(
             step=self._member.step,
@@ -289,7 +302,7 @@ class CommittedRows:
         )
 
     def note_first_batch(self) -> None:
-        """The state with which a loop begins was copied before its first batch was known."""
+        """Put the position of the first batch into the loop's first snapshot, which was taken before it was known."""
         if self._committed is not None and self._committed.unsharded["place"] is None:
             self._committed.unsharded["place"] = self._loop.cursor.next_batch
 
@@ -316,7 +329,7 @@ class CommittedRows:
     # -- when members have changed -----------------------------------------------------------------------------
 
     def recut(self) -> None:
-        """Restore the newest state that the members have together, cut for their present number."""
+        """Restore the newest state that the members have together, resharded for their present number."""
         loop = self._loop
         vacancy = self._engine.vacancy
         if vacancy.lacking:
@@ -364,7 +377,7 @@ class CommittedRows:
         vacancy.close()
 
     def _return_to(self, step: int, reports: Sequence[dict[str, Any]]) -> None:
-        """All have the state after this step; they restart from it if some script can't go on from there."""
+        """Go back to this step, whose state all workers have; restart the job if some script can't go on from there."""
         if any(report["resumes_at"] > step for report in reports):  # the snapshot has the script's initial weights
             self._restart_from_checkpoint(FAILED_IN_RESUME)
         can_go_on = self._engine.ahead.after_restoring(step, reports)
@@ -375,7 +388,7 @@ class CommittedRows:
             self.save_and_restart(LEFT_TOO_SOON)
 
     def _keep_places(self) -> None:
-        """A model-parallel group is incomplete: agree on the state to go back to, and leave it as it is cut.
+        """Agree on the state to go back to while a model-parallel group is incomplete, without resharding it.
 
         Where no replacement can join, that group leaves. If the job can't do without it, all restart.
         """
@@ -412,6 +425,10 @@ class CommittedRows:
         self.save_and_end(f"{why}, and no replacement is coming")
 
     def _begin_with_whole_groups(self) -> NoReturn:
+        """Handle an incomplete group before the first snapshot: await a new worker, or let that group leave.
+
+        Raises Unrecoverable if no group is complete.
+        """
         workers = self._loop.workers
         if workers.all_begin and not self._member.restart.checkpoint:
             self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)
@@ -420,7 +437,7 @@ class CommittedRows:
         self._engine.vacancy.leave()
 
     def _restore_snapshot(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
-        """Make the committed snapshot one of the present members, on the host; returns their reports."""
+        """Reshard the newest intact snapshot for the present members, on the host; return their reports."""
         snapshots = self.snapshots
         workers = self._loop.workers
         why_lost = LOST_WITH_HOLDERS
@@ -444,7 +461,10 @@ class CommittedRows:
         return reports
 
     def _can_copies_wait(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> bool:
-        """The next commit sends new copies in any case. Until then the old ones serve, if they promise as much."""
+        """Return whether copying the resharded snapshot to other workers can wait until the next commit.
+
+        That commit sends new copies in any case. Until then the old copies serve, if they protect as well.
+        """
         workers = self._loop.workers
         domains = dict(zip(workers.ids, workers.domains_of(workers.ids), strict=True))
         are_safe = all(
@@ -456,7 +476,10 @@ class CommittedRows:
 
     @property
     def _commits_next(self) -> bool:
-        """A step is repeated, or workers join; but the check of a new worker's optimizer needs copies."""
+        """Whether a commit follows this recovery: a step is repeated, or workers only join.
+
+        A join doesn't count if a new worker's optimizer is to be checked, as that needs copies.
+        """
         loop = self._loop
         if self._committed is None:
             return True
@@ -465,19 +488,19 @@ class CommittedRows:
 
     @property
     def _has_same_place(self) -> bool:
-        """Whether this worker's shard is the one that the script's tensors are cut for."""
+        """Whether this worker has the rank and world size for which the script's tensors are sharded."""
         group = self._loop.workers.group
         return (dist.get_rank(), dist.get_world_size()) == (group.rank, group.size)
 
     @property
     def _is_intact(self) -> bool:
-        """Whether the rows and their snapshots suit the present members, and no failure has interrupted the script."""
+        """Whether the shards and snapshots suit the present members, and no failure has interrupted the script."""
         if not self._is_installed or self._engine.has_lost_member or self.cut_for != self._loop.workers.ids:
             return False
         return (self.committed().step, self.committed().routes) == (self._member.step, self._routes())
 
     def _as_script_made_it(self, frozen: Collection[int]) -> ShardVersion:
-        """The state with which the job begins, as it is on this worker; `frozen`: see `_in_files_of_all`."""
+        """Return this worker's initial state as a snapshot. `frozen`: see `_in_files_of_all`."""
         grid = torch_fsdp.grid_of(self._engine.kept.units, self._engine.script_grid.context)
         unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
@@ -499,7 +522,7 @@ class CommittedRows:
         )
 
     def _report(self) -> dict[str, Any]:
-        """For `_choose_state` and `_return_to`."""
+        """Return this worker's report for `_choose_state` and `_return_to`."""
         checkpoint = self._loop.checkpoint_state
         return {
             **self.snapshots.report(),
@@ -523,6 +546,7 @@ class CommittedRows:
         return gather_json(workers.group, own_report)
 
     def _choose_state(self, reports: Sequence[dict[str, Any]], why_lost: str) -> ring.RestorePlan:
+        """Return the plan to restore the newest complete state; without one, await a worker, restart, or raise."""
         decision = newest(self._loop.workers.ids, reports)
         if isinstance(decision, ring.LostState):
             if self._loop.workers.all_begin:
@@ -534,6 +558,7 @@ class CommittedRows:
         return decision
 
     def _fetch(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> _Fetched:
+        """Fetch the chosen state: its unsharded part, and this worker's shard in the present grid. Collective."""
         group = self._loop.workers.group
         key = decision.version, decision.layout_epoch
         offered = [next((row for row in report["has"] if tuple(row[:2]) == key), None) for report in reports]
@@ -567,7 +592,7 @@ class CommittedRows:
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
 
     def save_and_end(self, why: str) -> NoReturn:
-        """The members are too few to go on, and wait no longer. Collective."""
+        """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective."""
         engine = self._engine
         self._loop.waiting.end()
         engine.save()
@@ -579,21 +604,31 @@ class CommittedRows:
         raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
 
     def _restart_from_checkpoint(self, why: str) -> NoReturn:
-        """The job has trained no step, so it has nothing to save."""
+        """Restart all workers without saving: the job has trained no step, so it has nothing to save."""
         restart = self._member.restart
         restart.go_back(why, LaunchError(f"{why}. {self._member.checkpoints.advice()}"), num_coming=restart.num_coming)
 
     def _restart_from_snapshot(self, script_error: str) -> NoReturn:
-        """No script can go on after an error has left its loop; but no step is lost."""
+        """Save the last step and restart from it, as no script can go on after an error has left its loop.
+
+        No step is lost.
+        """
         self._loop.script.return_to_step()
         self.save_and_restart(f"the script has failed on the invalid values of an interrupted step ({script_error})")
 
     def restart_for_evaluation(self) -> NoReturn:
-        """No survivor can run a failed rank's part of it, and a replacement can't compute without the others."""
+        """Save the last step and restart from it, after a worker has failed with its share of an evaluation.
+
+        No survivor can run that share, and a replacement can't compute without the others.
+        """
         self.save_and_restart(LACKS_SHARE, self._member.restart.num_coming)
 
     def save_and_restart(self, why: str, num_coming: int = 0, *, needs_all: bool = False) -> NoReturn:
-        """The new workers wait for so many replacements, and for those of a vacancy. `needs_all`: or else they end."""
+        """Save the last step, and restart all workers from it.
+
+        The new workers wait for `num_coming` replacements, and for those of a vacancy. With `needs_all` they end unless
+        all come. Raises LaunchError if a restart would lose a step.
+        """
         if self._engine.has_vacancy:
             num_coming = self._member.restart.num_coming
         checkpoints = self._member.checkpoints
@@ -604,7 +639,7 @@ class CommittedRows:
         self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)
 
     def save_stranded(self) -> LaunchError:
-        """The script can't go on from the last step: save that, and return the error; all members call this."""
+        """Save the last step, from which the script can't go on, and return the error; all members call this."""
         self.save_before_end()
         return LaunchError(
             "a worker has failed outside of the script's steps, where sharded tensors had changed, or the script "
@@ -613,18 +648,21 @@ class CommittedRows:
         )
 
     def install_again(self) -> None:
-        """The rows were restored within a step that was abandoned, and the rest of its code has changed them since."""
+        """Load the committed snapshot into the script's objects once more.
+
+        The shards were restored within a step that was abandoned, and the rest of its code has changed them since.
+        """
         self._install(self.committed().unsharded, self.present_state())
 
     def _go_live(self) -> None:
-        """The script's tensors are cut for the present members."""
+        """Record that the script's tensors are sharded for the present members, and that the failure is over."""
         self.cut_for = self._loop.workers.ids
         self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
         self._engine.gradients.restart(proven=self.committed().step > 0 and not self._loop.ranks.sharded.size)
 
     def _install(self, unsharded: Any, old_state: SplitState) -> None:
-        """Put the rows that are held into the objects of the script, with the rest of the state."""
+        """Reshard the script's objects, and load the committed shard and the rest of the state into them."""
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self.committed()

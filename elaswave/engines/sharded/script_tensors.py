@@ -39,7 +39,7 @@ class _Seen(NamedTuple):
 
 
 class ScriptTensors:
-    """Reads no values, so it doesn't wait for a device."""
+    """Watches the script's plain tensors between steps. It reads no values, so it doesn't wait for a device."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -47,19 +47,25 @@ class ScriptTensors:
         self._seen = dict[str, _Seen]()
 
     def note_local(self, shard: torch.Tensor) -> None:
-        """`to_local` returns this; libraries call that, too, and so do layers for their activations."""
+        """Note a shard that `to_local` returns, if the script itself has called that outside of a batch.
+
+        Libraries call it, too, and so do layers for their activations.
+        """
         loop = self._engine.loop
         caller = None if loop.status.is_computing else next(islice(loop.script.frames(), 1, None), None)
         if caller is not None and is_of_script(caller.f_globals.get("__name__", "")):
             self.note_shard(shard)
 
     def note_shard(self, shard: torch.Tensor) -> None:
-        """The script has taken this worker's shard of a parameter as a plain tensor."""
+        """Note the shape of a local shard that the script has taken as a plain tensor."""
         if self._engine.grid.shards > 1 or not self._engine.has_begun:
             self._shard_shapes.add(shard.shape)
 
     def inspect(self) -> None:
-        """Between two steps; raises ConfigError for an average of shards, while the script can still fall back."""
+        """Warn, between two steps, of plain tensors that a failure or a resume would spoil.
+
+        Raises ConfigError for an average of shards, while the script can still fall back.
+        """
         loop = self._engine.loop
         before = self._seen
         tensors = dict(self._tensors())
@@ -82,7 +88,10 @@ class ScriptTensors:
             loop.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Those in the script's objects; a variable of its own counts unless it is assigned anew."""
+        """Yield the plain floating-point tensors in the script's objects, with their paths.
+
+        A variable of the script counts unless it is assigned anew.
+        """
         engine = self._engine
         kept = {place_in_memory(own_rows(tensor)) for tensor in engine.rows.tensors()}
         for holder in engine.loop.script.reachable_objects():

@@ -25,10 +25,12 @@ if TYPE_CHECKING:
 
 
 class _Served(Exception):
-    """Ends FSDP2's `unshard` before it keeps anything: this worker needs no whole weights."""
+    """Ends FSDP2's `unshard` before it keeps anything: this worker needs no unsharded weights."""
 
 
 class ServedCheck:
+    """The check of a batch by one worker, the checker, to which the other workers only serve their shards."""
+
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self._loop = engine.loop
@@ -36,7 +38,11 @@ class ServedCheck:
         engine.loop.rechecks.can_be_served = self._is_possible
 
     def _is_possible(self) -> bool:
-        """Each device computes by itself, so nothing is saved there. In a framework's batches, workers meet in more."""
+        """Return whether one worker can check a batch while the others only serve their shards.
+
+        On devices that saves nothing, as each computes by itself. In a framework's batches, workers meet in more than
+        gathers.
+        """
         engine = self._engine
         loop = self._loop
         has_framework = loop.inspector.follows_framework or loop.ranks.sharded.size or loop.collectives.size
@@ -55,7 +61,10 @@ class ServedCheck:
         return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:
-        """On all but the checker: serve it until its batch is over. Raises PeerLost."""
+        """Serve this worker's shards to the checker until its batch is over. Raises PeerLost.
+
+        On the checker itself this returns at once.
+        """
         engine = self._engine
         rechecks = self._loop.rechecks
         group = self._loop.workers.group
@@ -81,7 +90,10 @@ class ServedCheck:
             self._is_serving = False
 
     def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
-        """In place of an all-gather; false if that is in vain."""
+        """Gather a module's weights to the checker alone, in place of an all-gather; return whether they are valid.
+
+        On a worker that serves, this raises _Served once its shard is sent.
+        """
         engine = self._engine
         if self._is_serving:
             _gather_to_checker(engine.group_along("shards"), part, whole, is_checker=False)
@@ -121,7 +133,7 @@ class ServedGather(Gather):
 
 
 def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:
-    """It reads the memory of the others; where they don't allow that, all gather."""
+    """Let the checker read the shards from the others' memory; where they don't allow that, all workers gather."""
     with shards.exposing([part]) as others:
         if others is None:
             shards.all_gather(part, whole)

@@ -1,8 +1,9 @@
-"""The state after a step, cut by rows: as one worker holds it, with copies of the shards of others.
+"""The sharded state after a step as one worker holds it: its own shard, and copies of other workers' shards.
 
 In a state, which is a nested value, a mark takes the place of each sharded tensor, see `split_state`; every worker
-has the rest. Its rows are one flat shard of bytes, so `zero` plans and carries out their moves. Of each
-tensor, the rows of the first tensor-parallel partner are followed by those of the others.
+has the rest. A worker's local shards of all tensors (its "rows") are one flat shard of bytes, so `zero` plans and
+carries out their moves. Of each tensor, the rows of the first tensor-parallel partner are followed by those of the
+others.
 """
 
 import math
@@ -51,7 +52,7 @@ class SplitState(NamedTuple):
 
     @property
     def device(self) -> torch.device:
-        """The one that has all rows; the CPU if they are on several."""
+        """The device that has all local shards; the CPU if they are on several devices."""
         devices = {tensor.device for tensor in self.tensors}
         return devices.pop() if len(devices) == 1 else CPU
 
@@ -63,7 +64,7 @@ def _leaf_and_mark(sharding: Sharding, degrees: Degrees, number: int) -> tuple[S
 
 
 def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
-    """A copy of a state with a mark in place of each sharded tensor, and these tensors in order.
+    """Return a copy of a state with a mark in place of each sharded tensor, and these tensors in order.
 
     `frozen`: the numbers of parameters that are read from their files, by `memory_of`; these are only marked.
     """
@@ -93,17 +94,17 @@ def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | N
 
 @lru_cache(maxsize=8)
 def largest_shard(leaves: tuple[ShardedLeaf, ...], num_parts: int) -> int:
-    """In bytes; it is the first one."""
+    """Return the size in bytes of the largest flat shard, which is the first one."""
     return sum(len(rows_of(leaf.partner_shape[0], num_parts // leaf.partners, 0)) * leaf.row_bytes for leaf in leaves)
 
 
 def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int, partners: int = 1) -> int:
-    """The host memory for one snapshot of a shard; `partners`: the workers of a model-parallel group."""
+    """Return the host memory for one snapshot of a shard. `partners`: the workers of a model-parallel group."""
     return largest_shard(leaves, shards_of_buffers(num_shards) * partners)
 
 
 class RowBytes(Sequence[torch.Tensor]):
-    """The bytes of each of some tensors, the `rows`. A view is made when it is first needed; a digest needs none."""
+    """Byte views of some local shards, the `rows`. A view is made when it is first needed; a digest needs none."""
 
     def __init__(self, rows: list[torch.Tensor]) -> None:
         self.rows = [*map(torch.Tensor.contiguous, rows)]
@@ -119,25 +120,29 @@ class RowBytes(Sequence[torch.Tensor]):
 
 
 def pieces_of(tensors: Sequence[torch.Tensor]) -> RowBytes:
-    """The bytes of this worker's rows, one piece for each range of its `layout`."""
+    """Return the bytes of this worker's local shards, one piece for each range of its `layout`."""
     return RowBytes([*filter(torch.Tensor.numel, map(local_of, tensors))])
 
 
 def pack_into(shard: torch.Tensor, pieces: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Copy the pieces one after another into a flat shard, and return that shard."""
     if pieces:
         torch._foreach_copy_(list(shard.split([*map(len, pieces)])), [*pieces])
     return shard
 
 
 def packed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """This worker's rows as one flat shard on the host."""
+    """Return this worker's local shards of the tensors as one flat shard on the host."""
     pieces = pieces_of(tensors)
     return pack_into(scratch(sum(map(len, pieces)), torch.uint8), pieces)
 
 
 @lru_cache(maxsize=4)
 def words_of(leaves: tuple[ShardedLeaf, ...], grid: Grid, part: int) -> tuple[torch.dtype, Ranges]:
-    """The widest integers that no cut divides, which are digested faster than bytes; and a shard's ranges of them."""
+    """Return the widest integer dtype that no shard boundary divides, and a shard's ranges in such words.
+
+    Words are digested faster than bytes.
+    """
     size = math.gcd(torch.int32.itemsize, *(leaf.dtype.itemsize for leaf in leaves))
     ranges = tuple((start // size, stop // size) for start, stop in layout(leaves, grid).ranges(part))
     return {1: torch.uint8, 2: torch.int16, 4: torch.int32}[size], ranges
@@ -149,7 +154,7 @@ def _digested_pieces(word: torch.dtype, ranges: Ranges) -> tuple[Piece, ...]:
 
 
 def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The same on the device of the tensors, of which there is at least one."""
+    """Return the local shards as one flat shard on the device of the tensors, of which there is at least one."""
     return packed(tensors) if tensors[0].is_cpu else torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
 
 
@@ -162,7 +167,7 @@ def _bytes_of_rows(leaves: Sequence[ShardedLeaf], shapes: Sequence[tuple[int, ..
 
 
 class ShardRows:
-    """The rows of each tensor in the flat `shard` of the worker with some rank, by number of the tensor."""
+    """The local shard of each tensor within the flat `shard` of one rank, indexed by number of the tensor."""
 
     def __init__(self, shard: torch.Tensor, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> None:
         self.shard = shard
@@ -177,7 +182,10 @@ class ShardRows:
         return cls(scratch(num_bytes, torch.uint8, device), leaves, grid, rank)
 
     def __getitem__(self, number: int) -> torch.Tensor:
-        """In the shard's memory; but a copy where torch can't, as behind an odd number of narrower elements."""
+        """Return a tensor's local shard as a view of the flat shard.
+
+        It is a copy where torch can't make a view, as after an odd number of narrower elements.
+        """
         if number not in self._views:
             if self.pieces[number].storage_offset() % self._leaves[number].dtype.itemsize:
                 return self.copy_of(number)
@@ -199,7 +207,10 @@ def with_shard(
     grid: Grid,
     rank: int,
 ) -> Any:
-    """The inverse of `split_state`, from a worker's flat shard: the tensors are cut like the parameters of `units`."""
+    """Return the state with its sharded tensors, which are rebuilt from a worker's flat shard.
+
+    This is the inverse of `split_state`. The tensors are sharded like the parameters of `units`.
+    """
     _, first_unit = units[0]
     device = first_unit.fsdp_params[0].sharded_param.device
     kinds = kinds_of(units)
@@ -209,7 +220,7 @@ def with_shard(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardVersion:
-    """The state after a step, as one worker holds it.
+    """A snapshot: the state after a step, as one worker holds it.
 
     Attributes:
         step: the last that it contains.
@@ -242,7 +253,10 @@ class ShardVersion:
     is_interim: bool = False
 
     def start_digest(self, part: int, pieces: Sequence[torch.Tensor], read: Read = fetch_all) -> Digests:
-        """Of a shard, given flat or as `pieces_of`. Those of all shards have the same sum, however the state is cut."""
+        """Start to digest one shard, given flat or as `pieces_of`.
+
+        The digests of all shards have the same sum, however the state is sharded.
+        """
         word, ranges = words_of(self.leaves, self.grid, part)
         digests = Digests(read)
         if len(pieces) == len(ranges):
@@ -261,20 +275,24 @@ class ShardVersion:
 
     @property
     def row(self) -> list[int]:
-        """What other members need to know of it; see `newest`."""
+        """The numbers that describe this snapshot to other members; see `newest`."""
         return [*self.key, self.layout.num_shards, self.own_part, *self.shards]
 
 
 def whole_digest_of(digests: Sequence[int], grid: Grid) -> int | None:
-    """From those of all workers' shards; None if replicas differ, as their last digits may with fast numerics."""
+    """Return the digest of the whole state, from the digests of all workers' shards.
+
+    Return None if replicas differ, as their last digits may with fast numerics.
+    """
     of_replicas = {combine(digests[first : first + grid.num_parts]) for first in range(0, len(digests), grid.num_parts)}
     return of_replicas.pop() if len(of_replicas) == 1 else None
 
 
 def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
-    """The newest state of which the members have all shards, and whose copies were complete on all.
+    """Choose the newest state of which the members have all shards, and whose copies were complete on all.
 
-    `rows`: by member, in `has` the states that it holds, in `agreed` the keys of those that it knows to be complete.
+    `rows`: a report of each member. `has` lists the states that it holds, and `agreed` the keys of the states that it
+    knows to be complete.
     """
     agreed = {tuple(key) for report in rows for key in report["agreed"]}
     return ring.choose(
@@ -291,7 +309,9 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
 
 
 def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, ...]]:
-    """Who keeps copies of each worker's shard; replicas are copies, too. `domains`: of each worker.
+    """Return for each worker the ranks that keep copies of its shard.
+
+    Replicas count as copies, too. `domains`: the failure domain of each worker.
 
     A model-parallel group may be lost or leave as a whole, so its own workers keep only those that no other group can.
     """
@@ -316,7 +336,10 @@ class CopyRoute(NamedTuple):
 
 @lru_cache(maxsize=4)
 def copy_routes(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[CopyRoute, ...]:
-    """All copies, see `holders`; nobody gets a shard that it has already, as that of a replica."""
+    """Return the owner and the holder of every copy, see `holders`.
+
+    No worker gets a shard that it has already, such as that of a replica.
+    """
     present = {(rank, grid.part_of(rank)) for rank in range(grid.size)}
     routes = list[CopyRoute]()
     for owner, its_holders in enumerate(holders(domains, copies, grid)):

@@ -59,7 +59,11 @@ class QueuedWork(dist.Work):
 def run_beside(
     device: torch.device, operation: Callable[[], dist.Work], tensors: Any, ready: torch.Event | None = None
 ) -> dist.Work:
-    """`tensors`: all that the operation uses; they are `ready` by default when the present stream has come to here."""
+    """Run an operation in the device's side stream, and return its work.
+
+    `tensors`: all that the operation uses. They are `ready` at that event, by default when the present stream has come
+    to here.
+    """
     origin = torch.accelerator.current_stream()
     stream = _stream_of(device)
     if origin == stream:  # as part of another operation
@@ -71,9 +75,9 @@ def run_beside(
 
 
 class PostedMessages(dist.Work):
-    """Sends and receives that a batch has begun. Single ones would wait for each other in a ring.
+    """Sends and receives that a batch has begun, which travel together when the script first waits for one.
 
-    So they travel together when the script first waits for one. The host runs ahead of a device, where they still
+    Single messages would wait for each other in a ring. The host runs ahead of a device, where the messages still
     overlap with what was queued in between.
     """
 

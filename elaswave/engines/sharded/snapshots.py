@@ -30,20 +30,26 @@ Key = tuple[int, int]  # see `ShardVersion.key`
 
 
 class Offer(NamedTuple):
-    """What its holders must know of a shard that is complete on the host."""
+    """The memory handle and digest that holders must know of a shard that is complete on the host."""
 
     handle: Sequence[Any] | None
     digest: int
 
 
 def _owns_already(row: Sequence[int], grid: Grid, rank: int) -> bool:
-    """Whether a worker has its shard of this grid in a buffer of its own; what the script has made is in none."""
+    """Return whether a worker has its shard of this grid in a snapshot buffer of its own.
+
+    The initial state that the script has made is in no such buffer.
+    """
     _, cut, num_parts, own_part, *parts = row
     return cut >= 0 and (num_parts, own_part) == (grid.num_parts, grid.part_of(rank)) and own_part in parts
 
 
 class Snapshots:
-    """`committed` is the state that this worker goes back to; a newer one may be in `transit`."""
+    """The snapshots that this worker holds.
+
+    `committed` is the state that it goes back to; a newer one may be in `transit`.
+    """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -61,27 +67,30 @@ class Snapshots:
 
     @property
     def newest(self) -> ShardVersion:
-        """For its description only: its shards may not have arrived."""
+        """The snapshot in transit, or else the committed one. Use only its description: its shards may be missing."""
         snapshot = self.committed if self.transit is None else self.transit.snapshot
         assert snapshot is not None
         return snapshot
 
     def report(self) -> dict[str, Any]:
-        """For `shards.newest`."""
+        """Return which snapshots this worker holds, and which it knows to be complete, for `shards.newest`."""
         return {
             "agreed": [snapshot.key for snapshot in (self._earlier, self.committed) if snapshot],
             "has": [snapshot.row for snapshot in self.held().values()],
         }
 
     def adopt(self, key: Key) -> None:
-        """All go back to this state, which may still have been arriving here, and drop any other. Collective."""
+        """Commit the snapshot that all workers go back to, and drop any other. Collective.
+
+        That snapshot may still have been arriving here.
+        """
         if (snapshot := self.held().get(key)) is not None:
             self._commit(snapshot)
         self._arriving = None
         self._workers.group.barrier()
 
     def drop_damaged(self) -> bool:
-        """Drop the shards that no longer have their digests; false if all do."""
+        """Drop the shards that don't match their digests, and return whether there were any."""
         if (snapshot := self.committed) is None:
             return False
         intact = {
@@ -95,7 +104,7 @@ class Snapshots:
         return len(intact) < len(snapshot.shards)
 
     def drop_interim(self) -> None:
-        """Its buffer serves the next step's shard."""
+        """Drop the shard of an interim snapshot, so that its buffer can take the next step's shard."""
         if self.committed is not None and self.committed.is_interim:
             self.committed = replace(self.committed, shards={})
 
@@ -113,7 +122,10 @@ class Snapshots:
     def reshard(
         self, old: ShardVersion | None, draft: ShardVersion, decision: RestorePlan, offered: Sequence[list[int] | None]
     ) -> torch.Tensor:
-        """This worker's shard of the draft; `offered`: each member's `ShardVersion.row` of the old cut. Collective."""
+        """Move bytes from the old shards to the new ones, and return this worker's shard of the draft. Collective.
+
+        `offered`: each member's `ShardVersion.row` of the old layout.
+        """
         workers = self._workers
         grid = draft.grid
         old_layout = layout(draft.leaves, grid_of_parts(len(decision.holders), grid.partners))
@@ -144,7 +156,9 @@ class Snapshots:
         *,
         may_travel: bool = False,
     ) -> int:
-        """A state counts when all holders have its shards: then some member passes the last collective.
+        """Give this worker's shard of a new snapshot to its holders, take those that it is to hold, and commit.
+
+        A state counts when all holders have its shards: then some member passes the last collective.
 
         The draft has the digest of `own_shard`; or of the `pieces` on a device, from which that is still to be filled.
         If all workers say that it `may_travel`, such a snapshot stays in `transit`.
@@ -189,14 +203,20 @@ class Snapshots:
         return sum(map(len, copies.values()))
 
     def note_arrival(self) -> bool:
-        """The transit's reads are done and confirmed: whether all is right here. A collective of all must follow."""
+        """Return whether the snapshot in transit, if any, has arrived intact here, and hold it if so.
+
+        The transit's reads must be done and confirmed. A collective of all workers must follow.
+        """
         if self.transit is None:
             return True
         self._arriving = self.transit.snapshot if self.transit.is_intact else None
         return self._arriving is not None
 
     def await_arrival(self) -> bool:
-        """As `note_arrival`, where no batches have done that work. Collective."""
+        """Wait for the snapshot in transit, and return `note_arrival`. Collective.
+
+        This is for places where no batches have done the transit's reads.
+        """
         assert self.transit is not None
         finish_reads(self.transit.pending_reads(), self._engine.member.mesh.read)
         self._engine.confirm_results()
@@ -210,14 +230,17 @@ class Snapshots:
         self.transit = None
 
     def abort_transit(self) -> None:
-        """In a recovery; a snapshot that has arrived here stays until `adopt`. Waits for the device."""
+        """End the transit in a recovery, and wait for the device.
+
+        A snapshot that has arrived here stays until `adopt`.
+        """
         if self.transit is not None:
             self.transit.join()
         self._engine.member.await_device()
         self.transit = None
 
     def nodes(self) -> list[str]:
-        """Of the members with the state."""
+        """Return the node id of each member that has the state, by rank."""
         view = self._engine.member.view
         assert view is not None
         node_ids = {peer.worker_id: peer.node_id for peer in view.members}
@@ -226,7 +249,7 @@ class Snapshots:
     def _exchange_offers(
         self, own_offer: Offer, owners: Sequence[int], holders: Sequence[int], on_node: Sequence[int]
     ) -> dict[int, Offer]:
-        """Returns this worker's own, those of the `owners`, and that of its predecessor on the node."""
+        """Send this worker's offer, and return by rank its own, the `owners`', and its predecessor's on the node."""
         group = self._workers.group
         index = on_node.index(group.rank)
         receivers = sorted({*holders, on_node[(index + 1) % len(on_node)]} - {group.rank})
@@ -238,7 +261,10 @@ class Snapshots:
     def _map(
         self, draft: ShardVersion, owners: Sequence[int], offers: Mapping[int, Offer], on_node: Sequence[int]
     ) -> dict[int, torch.Tensor]:
-        """The shards of the owners on this node; in a job of several nodes also a neighbour's, which costs nothing."""
+        """Map the shards of the owners on this node into memory, and return them by rank.
+
+        If some owner is on another node, a neighbour's shard is mapped too, which costs nothing.
+        """
         rank = self._workers.group.rank
         neighbour = {on_node[on_node.index(rank) - 1]} - {rank} if {*owners} - {*on_node} else set()
         shards = dict[int, torch.Tensor]()

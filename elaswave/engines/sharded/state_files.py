@@ -74,7 +74,7 @@ def save_shards(
 
 
 def settle_saves(engine: "ShardedEngine") -> None:
-    """Wait until what `save_shards` has begun is complete or has failed. Collective, as that is."""
+    """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
     saver = cast(RowSaver, engine.loop.saver)
     saver.wait()
     engine.check_all_do("waits for the shards of a checkpoint")
@@ -89,7 +89,7 @@ def _copy_part(
     optimizers: Sequence[Optimizer],
     others: Mapping[str, nn.Module],
 ) -> Callable[[], Outcome]:
-    """Copy this worker's shard to the host; returns what writes it."""
+    """Copy this worker's shard to the host, and return a function that writes it."""
     member = engine.member
     engine.kept.reshard()
     digests = engine.rows.frozen_digests()
@@ -164,6 +164,7 @@ def _load(
     optimizers: Sequence[Optimizer],
     others: Mapping[str, nn.Module],
 ) -> FrozenDigests:
+    """Load a state into the models and optimizers, and return the digests of the frozen parameters that it lacks."""
     weights, *optimizer_states = state["kept"]
     frozen = state["frozen"]
     if differing := sorted({*weights, *frozen} ^ model.state_dict().keys()):

@@ -1,4 +1,4 @@
-"""Gradient sums of sharded parameters: FSDP2 reduces them unit by unit in backward, and each worker gets its rows.
+"""Gradient sums of sharded parameters: FSDP2 reduces them unit by unit in backward, and each worker gets its shard.
 
 They are exact as in any loop, see `numerics.flat_sums`: each worker adds up fixed-point numbers, so no bit depends on
 who computes which batch, or on the number of workers. With replicas they are summed as torch does it: among the shards
@@ -47,7 +47,7 @@ WEIGHED_TOO_LATE = "must come before backward(), which reduces the gradients of 
 
 
 class Columns(NamedTuple):
-    """Where a parameter's gradient lies in each worker's row of a unit's buffer."""
+    """The range of a parameter's gradient in each worker's row of a unit's buffer."""
 
     number: int  # of the parameter in the sums
     start: int
@@ -70,7 +70,10 @@ class Addend(NamedTuple):
 
 
 def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
-    """Of the same shape; what lies between the columns is never written, and must not be arbitrary."""
+    """Allocate a tensor for sums in the shape of `gradients`.
+
+    It is zeroed if the columns leave gaps, which are never written and must not be arbitrary.
+    """
     has_gaps = sum(stop - start for _, start, stop in columns) < gradients.shape[-1]
     return (torch.zeros_like if has_gaps else torch.empty_like)(gradients, dtype=dtype)
 
@@ -80,7 +83,10 @@ def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
 
 
 def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[str]:
-    """Those of a worker's shards along which the receiver rounds; all workers along them find the same."""
+    """Return the sharding axes along which gradients are sent as they are, and rounded by their receiver.
+
+    All workers along such axes find the same.
+    """
 
     def suits(axes: str) -> bool:
         size, distance = grid.stride(axes)
@@ -93,7 +99,7 @@ def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[
 def _exchange_rows(
     workers: CollectiveGroup, rows: torch.Tensor, weight: float | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Send each worker its row; returns by rank the rows for this worker, and the weights of their batches.
+    """Send each worker its row; return by rank the rows for this worker, and the weights of their batches.
 
     Without a `weight` the batch doesn't count. Zeros are sent then, as no weight would make a NaN harmless.
     """
@@ -114,7 +120,7 @@ def _exchange_rows(
 
 
 class ShardedSums(Scaled):
-    """This worker's rows of the sums; the same methods as `Sums`.
+    """This worker's shard of the gradient sums, with the same methods as `Sums`.
 
     On a device, all of a batch is queued in FSDP2's stream for reductions, and the host waits for nothing.
 
@@ -192,7 +198,10 @@ class ShardedSums(Scaled):
         self._magnitudes.clear()
 
     def sum_again(self) -> None:
-        """With other scales, and the same bits as if the batches were computed again."""
+        """Sum the retained gradients again with the present scales.
+
+        The bits are the same as if the batches were computed again.
+        """
         self._clear_totals()
         for addend in self._retained:
             self._add(addend)
@@ -201,6 +210,7 @@ class ShardedSums(Scaled):
         super()._set_limits(self._grid().num_addends(num_batches))
 
     def accumulate(self, weight: float) -> None:
+        """End a batch, whose gradients backward has added already; raise ConfigError if it was weighed after that."""
         if any(used != weight for used in self._used_weights) and not self._grid().mixes_gradients:
             raise ConfigError("step.weigh", weight, WEIGHED_TOO_LATE)
         self._used_weights = []
@@ -209,19 +219,22 @@ class ShardedSums(Scaled):
         return self._magnitudes.pending_reads()
 
     def expect(self, unit: Unit, *, counts: bool) -> bool:
-        """FSDP2 has computed the gradients of a unit, and will set `.grad` next; true if the script may read none."""
+        """Note that FSDP2 will set `.grad` for a unit next; return whether the script may read none of these."""
         parameters = [part.sharded_param for part in unit.fsdp_params]
         summed = [parameter for parameter in parameters if id(parameter) in self._index]
         self.batch_gradients.expect(summed, counts=counts)
         return counts and all(id(parameter) in self._index for parameter in parameters if parameter.requires_grad)
 
     def drop_totals(self) -> None:
-        """After a failure they are worthless, and what follows needs their memory."""
+        """Free the sums and the retained gradients: after a failure they are invalid, and their memory is needed."""
         self._totals = {}
         self._retained = []
 
     def give_zeros(self) -> None:
-        """For the rest of a step that will be offered again: the script takes its gradients for granted."""
+        """Set all gradients to zero for the rest of a step that will be offered again.
+
+        The script takes its gradients for granted.
+        """
         self.drop_totals()
         self.batch_gradients.forget()
         for parameter in self.parameters:
@@ -230,7 +243,7 @@ class ShardedSums(Scaled):
     # -- the gradients of a unit -------------------------------------------------------------------------------
 
     def add(self, unit: Unit, rows: torch.Tensor) -> None:
-        """Add the gradients of one backward pass, (shards, elements): what every worker's rows get."""
+        """Add a unit's gradients of one backward pass to the sums. `rows`: (shards, elements), a row for each shard."""
         addend = Addend(rows, self._columns_of(unit, rows.shape[1]), self._weight())
         if addend.weight is not None:
             self._used_weights.append(addend.weight)
@@ -240,6 +253,7 @@ class ShardedSums(Scaled):
 
     @torch.no_grad()
     def _add(self, addend: Addend) -> None:
+        """Reduce an addend over the shards and then over the replicas, and add the result to this worker's totals."""
         rows, columns, weight = addend
         receiver_rounds = self._does_receiver_round(rows)
         if weight is not None and not receiver_rounds:
@@ -267,7 +281,10 @@ class ShardedSums(Scaled):
             self._add_to_totals(sums)
 
     def _columns_of(self, unit: Unit, row_length: int) -> list[Columns]:
-        """Of the parameters that are summed; a unit may have others, which no optimizer trains."""
+        """Return where each summed parameter lies in a row of a unit's buffer.
+
+        A unit may have other parameters, which no optimizer trains.
+        """
         trained = torch_fsdp.trained_parts(unit)
         bounds = [*accumulate((part.padded_sharded_param_size.numel() for part in trained), initial=0)]
         if bounds[-1] != row_length:
@@ -279,13 +296,19 @@ class ShardedSums(Scaled):
         ]
 
     def _does_receiver_round(self, rows: torch.Tensor) -> bool:
-        """The same on all shards. An audit compares what the senders have rounded with the sums."""
+        """Return whether these gradients are rounded by their receiver; all shards find the same.
+
+        In an audit the senders round, as it compares what they have rounded with the sums.
+        """
         if not self._is_exact or rows.is_cpu or len(rows) == 1:
             return False
         return self._grid().rows_axes(len(rows)) in self._with_direct_sends() and not self._is_audited()
 
     def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
-        """In float32; but a device rounds narrower gradients as they are, which saves a pass over them."""
+        """Return the gradients times the batch's weight, in float32.
+
+        With a weight of 1, a device rounds narrower gradients as they are, which saves a pass over them.
+        """
         if rows.is_cpu or not self._is_exact or rows.dtype is torch.float64:
             rows = rows.float()
         if weight == 1.0:
@@ -300,7 +323,7 @@ class ShardedSums(Scaled):
     def _summed(
         self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
     ) -> UnitSums:
-        """Sum over the shards of one replica; `rows` has one for each."""
+        """Sum the gradients over the shards of one replica, and return this worker's row; `rows` has one for each."""
         is_audited = self._is_audited()
         if rows.is_cpu and workers.size > 1 and not is_audited:
             own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape[1], columns)
@@ -320,7 +343,10 @@ class ShardedSums(Scaled):
     def _summed_on_receipt(
         self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], weight: float | None
     ) -> UnitSums:
-        """As `_summed`, for gradients that are not weighted yet; the largest are then those of this worker's rows."""
+        """Exchange unweighted gradients, then weigh, round and sum those for this worker's shard.
+
+        Unlike in `_summed`, the largest gradients that are noted are those of this worker's shard.
+        """
         received, weights = _exchange_rows(workers, rows, weight)
         has_totals = self._grid().replicas == 1
         own_sums = _room_for_sums(received[0], columns, dtype_of_sums(self._numerics, rows.device))
@@ -333,7 +359,10 @@ class ShardedSums(Scaled):
         return UnitSums(own_sums, has_totals)
 
     def _summed_over_replicas(self, replicas: CollectiveGroup, addends: torch.Tensor) -> torch.Tensor:
-        """An all-reduce in its two halves, so that an audit can tell who has added wrongly."""
+        """Return the sum over all replicas.
+
+        It is a reduce-scatter and an all-gather, so that an audit can tell who has added wrongly.
+        """
         padding = -len(addends) % replicas.size
         pieces = (nn.functional.pad(addends, (0, padding)) if padding else addends).view(replicas.size, -1)
         own_sums = self._reduce_scatter(replicas, pieces, "replicas")
@@ -351,7 +380,7 @@ class ShardedSums(Scaled):
         return own_sums
 
     def _add_to_audit(self, axis: str, addends: torch.Tensor, own_sums: torch.Tensor) -> None:
-        """`addends`: a row for each worker along the axis."""
+        """Add the digests of one reduction to the audit. `addends` has a row for each worker along the axis."""
         audit = self._audits.setdefault(axis, SumAudit(len(addends)))
         whole_row = [(0, len(own_sums))]
         for receiver, row in enumerate(addends):
@@ -361,7 +390,11 @@ class ShardedSums(Scaled):
     def _rounded(
         self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype, row_of_totals: int | None
     ) -> torch.Tensor:
-        """Gradients as they are summed; a device rounds all in one launch, and keeps the largest until the vote."""
+        """Return the gradients as fixed-point numbers, or unchanged for fast sums.
+
+        This worker's totals are added to row `row_of_totals`, if given. A device rounds all in one launch, and keeps
+        the largest gradients until the vote.
+        """
         if not self._is_exact:
             return rows
         fixed = _room_for_sums(rows, columns, dtype)
@@ -376,7 +409,7 @@ class ShardedSums(Scaled):
     def _summed_from_memory(
         self, workers: CollectiveGroup, rows: torch.Tensor | None, size: int, columns: Sequence[Columns]
     ) -> torch.Tensor | None:
-        """Read this worker's rows from the memory of the others; None where they don't allow that."""
+        """Sum the gradients for this worker's shard from the others' memory; return None if they don't allow that."""
         own_row = workers.rank
         with workers.exposing([None if rows is None else rows.view(-1)]) as others:
             if others is None:
@@ -394,7 +427,7 @@ class ShardedSums(Scaled):
             return self._add_up(gradients(), size, columns)
 
     def _add_up(self, gradients: Iterable[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
-        """The sum of what several workers have computed for this one's rows, on the host."""
+        """Return the sum of the gradients that several workers have computed for this worker's shard, on the host."""
         total = scratch(size, torch.int64 if self._is_exact else torch.float32).zero_()
         numbers = [number for number, _, _ in columns]
         exponents = [*map(self._kernel_exponent, numbers)]
@@ -410,10 +443,14 @@ class ShardedSums(Scaled):
     # -- when all batches are computed -------------------------------------------------------------------------
 
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:
+        """Note the step's total weight as the divisor; backward has reduced the gradients already."""
         self._divisor = weight
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
-        """Of all reductions in the batches, which leave out the other tensor-parallel partners among the `workers`."""
+        """Do as `reduce`, and return the digests of all reductions in the batches; None if none was audited.
+
+        These reductions leave out the other tensor-parallel partners among the `workers`.
+        """
         self.reduce(workers, weight)
         if not self._audits:
             return None
@@ -427,7 +464,7 @@ class ShardedSums(Scaled):
         return SumDigests(parts, combine(totals))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        """Set the mean over the step as the gradient of this worker's rows; that frees the sums."""
+        """Set the mean over the step as the gradient of this worker's local shards, and free the sums."""
         totals = {number: total for number, total in self._totals.items() if touched[number]}
         self.drop_totals()
         for parameter in self.parameters:
@@ -443,7 +480,7 @@ class ShardedSums(Scaled):
                 self.parameters[number].grad = torch_fsdp.gradient_of(self._parts[number], mean)
 
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
-        """In the shapes of this worker's rows, without the padding behind them."""
+        """Convert sums to float32 means in the shapes of the local shards, without the padding after them."""
         sums = [*totals.values()]
         device = sums[0].device
         shapes = [self._parts[number].sharded_size for number in totals]
@@ -461,7 +498,7 @@ class ShardedSums(Scaled):
         return means
 
     def start_digests(self, read: Read) -> Digests:
-        """Of the sums so far, by number of the parameter."""
+        """Start to digest the sums so far, keyed by number of the parameter."""
         digests = Digests(read)
         for number, total in self._totals.items():
             digests.add(number, None, {"": total})
@@ -503,7 +540,7 @@ class MixedSums:
         sharded.accumulate(weight)
 
     def sum_again(self, batches: int) -> None:
-        """See `ShardedSums.retains`."""
+        """Sum the retained gradients of all batches again with the present scales; see `ShardedSums.retains`."""
         whole, sharded = self._both
         whole.begin(batches)
         for gradients, weight, is_last in self._retained:
@@ -571,7 +608,7 @@ class Reduce(ReduceScatter):
             output_tensor.zero_()
 
     def alone(self, reduced: torch.Tensor) -> None:
-        """FSDP2 reduces nothing for a single worker, and only calls this hook behind it."""
+        """Add the gradients of a unit that has a single shard: FSDP2 then reduces nothing, and only calls this hook."""
         if not reduced.is_cpu:  # the hook has a stream of its own, and FSDP2 frees this once it has queued a cast there
             reduced.record_stream(torch.accelerator.current_stream())
         if self._unit.mesh_info.shard_mesh_size == 1:

@@ -27,9 +27,11 @@ REPLAY_S = 0.5  # its replay may take so much longer than `PATIENCE` steps
 
 
 class Swap:
-    """Attributes:
-    is_under_way: the step goes on with a new worker, which has still to come to its batches.
-    has_communicated: the script has done so in this step, outside of the batches.
+    """Decides whether a standby joins the interrupted step, and brings it to where the survivors are.
+
+    Attributes:
+        is_under_way: the step goes on with a new worker, which has still to come to its batches.
+        has_communicated: the script has done so in this step, outside of the batches.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -52,7 +54,10 @@ class Swap:
         self._place_of_pass = []
 
     def before_batches(self) -> None:
-        """A new worker has run the step's first lines with the values of its replay: correct what came of them."""
+        """Note where the script asks for its batches; if a standby has joined this step, give it the script's values.
+
+        It has run the step's first lines with the values of its replay, so what came of them must be corrected.
+        """
         loop = self._loop
         self._place_of_pass = self._place_of_pass or self._place_in_script()
         if not self.is_under_way:
@@ -84,7 +89,7 @@ class Swap:
 
     @contextmanager
     def possible_in(self, step: Step | None) -> Iterator[None]:
-        """A recovery in this context may wait for a standby, which then takes part in this step, if one is given."""
+        """Let a recovery in this context wait for a standby, which then takes part in `step`, if one is given."""
         self._step = step
         try:
             yield
@@ -93,7 +98,14 @@ class Swap:
 
     @property
     def _is_worthwhile(self) -> bool:
-        """On an accelerator a standby has no model yet. Only once in a step, as the next standby may fail, too."""
+        """Whether waiting for a standby within the interrupted step is possible and worth the time.
+
+        On an accelerator it is not, as a standby has no model yet. It is tried only once in a step, as the next standby
+        may fail, too.
+
+        On an accelerator it doesn't, as a standby has no model yet. It is tried only once in a step, as the next
+        standby may fail, too.
+        """
         member = self._member
         rows = self._engine.rows
         if self._step is None or self._step.number == self._tried_in or self._was_too_slow:
@@ -108,16 +120,16 @@ class Swap:
         return snapshot.step + 1 == self._step.number and snapshot.layout.size(0) >= SHARD_BYTES_MIN
 
     def patience_s(self) -> float:
-        """For the view with the standby."""
+        """Return how many seconds to wait for the view that has the standby."""
         return ARRIVAL_S if self._is_worthwhile else 0.0
 
     def snapshot_sizes(self) -> list[int]:
-        """The bytes of the buffers that a standby is about to need: for the last step, and for the next."""
+        """Return the sizes in bytes of the buffers that a standby is about to need: for the last step and the next."""
         snapshot = self._engine.rows.committed() if self._is_worthwhile else None
         return 2 * [buffer_bytes(snapshot.leaves, snapshot.grid.shards)] if snapshot else []
 
     def admit_standbys(self) -> None:
-        """If new members fill all places, wait for their replay, and admit them; all with the state call this."""
+        """Wait for the replay of new members and admit them, if they fill all places; all with the state call this."""
         loop = self._loop
         member = self._member
         size = member.world().size
@@ -134,7 +146,7 @@ class Swap:
         self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
     def report(self) -> dict[str, bool]:
-        """For `decide`."""
+        """Return this worker's report for `decide`."""
         loop = self._loop
         is_new = loop.admission.lacks_values
         is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)
@@ -145,7 +157,7 @@ class Swap:
         }
 
     def decide(self, reports: Sequence[Mapping[str, Any]]) -> bool:
-        """Whether the interrupted step goes on: all members are within its batches, or can come there."""
+        """Return whether the interrupted step goes on: all members are within its batches, or can come there."""
         of_older = [report for report in reports if not report["new"]]
         if not of_older:
             advice = self._member.checkpoints.advice()

@@ -1,4 +1,4 @@
-"""Everything of torch 2.13 to 2.16 that is used here and is not public, but what `torch_patches` replaces.
+"""All uses of the private parts of torch 2.13 to 2.16 in this package, except what `torch_patches` replaces.
 
 torch has no function that cuts a model of FSDP2 anew in place, for another number of workers. What it would have to do
 stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
@@ -57,13 +57,13 @@ __all__ = ["AllGather", "ReduceScatter"]
 
 
 def rows_of(length: int, parts: int, index: int) -> range:
-    """The rows of one worker, as torch cuts a tensor of this length into chunks."""
+    """Return the rows of shard `index`, as torch cuts a tensor of this length into `parts` chunks."""
     width = -(-length // parts)
     return range(min(index * width, length), min((index + 1) * width, length))
 
 
 def rows_in(leaf: ShardedLeaf, grid: Grid, rank: int) -> range:
-    """A worker's rows of what its partners have left it of a tensor."""
+    """Return a rank's rows of the piece of a tensor that model parallelism has left to it."""
     return rows_of(leaf.partner_shape[0], grid.num_parts // leaf.partners, grid.part_of(rank) // leaf.partners)
 
 
@@ -71,7 +71,10 @@ def rows_in(leaf: ShardedLeaf, grid: Grid, rank: int) -> range:
 
 
 def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
-    """Make this torch's default process group; that takes no messages. torch names groups by counting them."""
+    """Make `group` torch's default process group, without any message.
+
+    torch names groups by counting them, here from `first_name` on.
+    """
     FSDP_RESHARDING.check()
     if dist.is_initialized():
         dist.destroy_process_group()
@@ -90,13 +93,16 @@ _init_process_group = dist.init_process_group  # a job replaces it for scripts
 
 
 def leave_group() -> None:
-    """For good. torch's caches keep its meshes alive, which a later job must not take for its own."""
+    """Destroy the default process group for good, and mark all device meshes as ended.
+
+    torch's caches keep these meshes alive, and a later job must not take them for its own.
+    """
     _ended_meshes.update((id(thing), thing) for thing in live_instances(DeviceMesh))
     dist.destroy_process_group()
 
 
 def name_of(group: dist.ProcessGroup) -> str:
-    """C++ finds a group by this name, which torch doesn't tell groups that are written in Python.
+    """Return the name by which C++ finds a process group; torch doesn't tell it to groups written in Python.
 
     Empty while the group is destroyed.
     """
@@ -114,17 +120,17 @@ def make_innermost(optimizer: Any, before: RemovableHandle, after: RemovableHand
 
 
 def in_backward() -> bool:
-    """Whether this thread computes gradients for another one, as for each device."""
+    """Return whether this thread runs a backward pass, as autograd's thread for each device does for the script's."""
     return torch._C._current_graph_task_id() != -1
 
 
 def launched(name: str) -> str:
-    """The rank of this process, or the number of all, as its launcher says."""
+    """Return the launcher's `RANK` or `WORLD_SIZE`, or its value for a single process if it is not set."""
     return os.environ.get(name, {"RANK": "0", "WORLD_SIZE": "1"}[name])
 
 
 def own_rows(tensor: torch.Tensor) -> torch.Tensor:
-    """This worker's rows of a sharded tensor, in the same memory."""
+    """Return this worker's local shard of a sharded tensor, detached but in the same memory."""
     return cast(DTensor, tensor)._local_tensor.detach()
 
 
@@ -136,19 +142,20 @@ sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape",
 
 
 def _is_of_experts(dimension_names: tuple[str, ...] | None) -> bool:
-    """Whether a tensor on such a mesh is divided by expert parallelism, and then sharded."""
+    """Return whether a tensor on a mesh with these dimensions is divided by expert parallelism, and then sharded."""
     return (
         dimension_names is not None and len(dimension_names) > 1 and AXES_BY_NAME.get(dimension_names[-1]) == "experts"
     )
 
 
 def leaf_of(tensor: torch.Tensor, degrees: Degrees) -> ShardedLeaf:
-    """How a tensor is cut that belongs to a sharded model."""
+    """Return the description of how a tensor of a sharded model is divided among the workers."""
     return leaf_for(sharding_of(tensor), degrees)
 
 
 @lru_cache(maxsize=1 << 10)
 def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
+    """Return the `ShardedLeaf` for a sharding; raise NotElastic unless it shards dimension 0."""
     placements, shape, dtype, dimension_names = sharding
     partners = degrees.experts if _is_of_experts(dimension_names) else degrees.tensor
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
@@ -160,7 +167,10 @@ def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
 
 
 def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:
-    """This worker's part of a whole tensor: tensor-parallel partners divide it first, then the rows are cut."""
+    """Return this worker's part of an unsharded tensor, as a view that is cut like the sharded tensor `like`.
+
+    Tensor-parallel partners divide the tensor first, then it is sharded by rows.
+    """
     places = [*zip(like.placements, like.device_mesh.shape, like.device_mesh.get_coordinate() or (), strict=True)]
     for placement, parts, index in reversed(places):
         if isinstance(placement, Shard | _StridedShard):
@@ -173,7 +183,10 @@ def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:
 
 
 def units_of(modules: Sequence[nn.Module]) -> list[tuple[Any, Unit]]:
-    """The units of models, each with its first module, or itself if it is a bucket; raises ConfigError."""
+    """Return the FSDP2 units and the buckets of models; raise ConfigError if a unit is not supported.
+
+    Each unit is paired with its first module, and each bucket with itself.
+    """
     units = []
     for module in (inner for root in modules for inner in root.modules() if isinstance(inner, FSDPModule)):
         for unit in module._get_fsdp_state()._fsdp_param_groups:
@@ -185,7 +198,10 @@ def units_of(modules: Sequence[nn.Module]) -> list[tuple[Any, Unit]]:
 
 
 def info_of(mesh: DeviceMesh) -> tuple[FSDPMeshInfo, torch.device]:
-    """What `fully_shard` makes of a mesh of shards, or of replicas and shards; and this worker's device."""
+    """Return the mesh info that `fully_shard` would make for a mesh, and this worker's device.
+
+    The mesh is one of shards, or of replicas and shards.
+    """
     is_hybrid = mesh.ndim == 2
     info = (
         HSDPMeshInfo(mesh, shard_mesh_dim=1, replicate_mesh_dim=0)
@@ -196,7 +212,7 @@ def info_of(mesh: DeviceMesh) -> tuple[FSDPMeshInfo, torch.device]:
 
 
 def on_mesh(rows: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
-    """This worker's rows of a tensor, as `fully_shard` would place them on such a mesh."""
+    """Wrap a local shard as a DTensor of this shape, placed as `fully_shard` would place it on the mesh."""
     placements = (*[Replicate()] * (mesh.ndim - 1), Shard(0))
     meta = TensorMeta(shape, contiguous_strides(shape), rows.dtype)
     return DTensor(rows, DTensorSpec(mesh, placements, tensor_meta=meta), requires_grad=False)
@@ -204,7 +220,7 @@ def on_mesh(rows: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
 
 @contextmanager
 def without_gathers(models: Iterable[Any], units: Sequence[Unit]) -> Iterator[None]:
-    """In this context the modules of these units compute with the parameters that they have."""
+    """Turn off the gathers of these units in this context: their modules compute with the parameters they have."""
     for model in models:
         if units and isinstance(model, FSDPModule):
             model._get_fsdp_state()._lazy_init()  # it reads the dtypes of the shards
@@ -222,7 +238,7 @@ def name_of_module(module: Any) -> str:
 
 
 def block_names(models: Sequence[nn.Module]) -> dict[nn.Module, str]:
-    """A different name for each module of these models, such as `Llama.layers.3`."""
+    """Return a unique name for each module of these models, such as `Llama.layers.3`."""
     names = dict[nn.Module, str]()
     for number, model in enumerate(models, 1):
         for path, module in model.named_modules(prefix=name_of_module(model)):
@@ -231,7 +247,7 @@ def block_names(models: Sequence[nn.Module]) -> dict[nn.Module, str]:
 
 
 def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
-    """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
+    """Search the heap, and return the name of a sharded module that is not `known`, if any, and all device meshes."""
     known_ids = {id(unit) for _, unit in known}
     kinds = FSDPParamGroup, _AlwaysReduces, _Accumulates
     every = live_instances(DeviceMesh, *kinds)
@@ -241,6 +257,7 @@ def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]
 
 
 def _check(module: FSDPModule, unit: Unit) -> None:
+    """Raise NotElastic if a unit uses a feature of `fully_shard` that is not supported."""
     partners = dist.get_world_size() // unit.mesh_info.mesh.size()
     spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners  # by a gathered parameter
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
@@ -277,7 +294,7 @@ def _check(module: FSDPModule, unit: Unit) -> None:
 
 
 def _check_even(module: Any, part: Any, partners: int) -> None:
-    """The tensor-parallel partners must have equal parts of each of torch's `FSDPParam`s."""
+    """Raise NotElastic if the tensor-parallel partners can't have equal parts of one of torch's `FSDPParam`s."""
     spec = part._unsharded_dtensor_spec
     sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
     if not sizes or sizes[0] % partners == 0:
@@ -298,13 +315,19 @@ def reduce_each_batch(unit: Unit) -> None:
 
 
 def _accumulates_apart(part: Any) -> bool:
-    """In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that."""
+    """Return whether an `FSDPParam` accumulates gradients in a field of its own, `unsharded_accumulated_grad`.
+
+    In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that.
+    """
     return "unsharded_accumulated_grad" in vars(part)
 
 
 class _Accumulates(FSDPParamGroup):
     def post_backward(self, *unused: Any) -> None:
-        """Accumulated gradients are widened, so the zeros for a parameter without any must be as wide."""
+        """Give zeros to the parameters that have no accumulated gradient, and then run FSDP2's `post_backward`.
+
+        Accumulated gradients are widened, so these zeros must be as wide.
+        """
         parts = [*filter(_accumulates_apart, trained_parts(self))]
         dtypes = {sums.dtype for part in parts if (sums := part.unsharded_accumulated_grad) is not None}
         for part in parts if self.reduce_grads and dtypes else ():
@@ -336,12 +359,12 @@ def pack_gradients_unwidened(unit: Unit) -> None:
 
 
 def trained_parts(unit: Unit) -> list[Any]:
-    """Those of torch's `FSDPParam`s whose gradients are reduced."""
+    """Return the `FSDPParam`s of a unit whose gradients are reduced."""
     return [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
 
 
 def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtype | None:
-    """The dtype of `.grad`, if a buffer of this size is the output of a reduction among several workers."""
+    """Return the dtype of `.grad` if a buffer of this size is the output of a reduction among workers, else None."""
     trained = trained_parts(unit)
     own_elements = sum(part.padded_sharded_param_size.numel() for part in trained)
     is_output = trained and unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements
@@ -351,14 +374,20 @@ def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtyp
 def take_collectives(
     unit: Unit, gather: AllGather, reduce: ReduceScatter, after_reduction: Callable[..., None]
 ) -> None:
-    """torch's setters refuse a module that has a second unit for its experts."""
+    """Replace a unit's all-gather, its reduce-scatter, and its hook after the reduction.
+
+    The fields are set directly, as torch's setters refuse a module that has a second unit for its experts.
+    """
     unit._all_gather_comm = gather
     unit._reduce_scatter_comm = reduce
     unit._all_reduce_hook = after_reduction
 
 
 def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
-    """How the script has divided its workers; all units must agree, but for those of experts."""
+    """Return the grid into which the script has divided its workers.
+
+    Raises NotElastic unless all units agree, except for those of experts.
+    """
     workers = dist.get_world_size()
     replicas = set[int]()
     tensor = set[int]()
@@ -376,7 +405,10 @@ def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
 
 
 def context_of(meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]]) -> int:
-    """The degree of context parallelism: that of a dimension with such a name, right before tensor parallelism's."""
+    """Return the degree of context parallelism.
+
+    It is the size of a mesh dimension with such a name, right before that of tensor parallelism.
+    """
     grid = grid_of(units)
     sizes = [
         size
@@ -392,7 +424,7 @@ def context_of(meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]]) 
 
 
 def _dimensions_of(mesh: DeviceMesh) -> Iterator[tuple[str | None, int, int]]:
-    """The name and the size of each, and the distance of its ranks."""
+    """Yield the name and the size of each dimension of a mesh, and the distance between its ranks."""
     for name, dimension in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
         yield name, dimension.numel(), dimension.stride[0] if dimension.stride else 0
 
@@ -411,7 +443,7 @@ class Meshes:
         self.first_name = 0
 
     def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
-        """Find out what the dimensions stand for; `grid`: that of the present members."""
+        """Find out which axes the dimensions of new meshes stand for. `grid`: that of the present members."""
         names: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
             info = unit.mesh_info
@@ -429,7 +461,10 @@ class Meshes:
                 self._learn_groups(mesh, axes, grid)
 
     def _learn_groups(self, mesh: DeviceMesh, axes: Sequence[str], grid: Grid) -> None:
-        """Dimensions that span all workers share the default group; in a batch it stands for the inner one."""
+        """Record the process group of each dimension of a mesh, with its axes.
+
+        Dimensions that span all workers share the default group; in a batch it stands for the inner dimension.
+        """
         for name, dimension in zip(getattr(mesh, "_dim_group_names", ()), axes, strict=False):
             group = mesh._get_root_mesh()._pg_registry.get(name)
             is_ours = dimension and group is not None and dist.get_backend(group) == BACKEND
@@ -438,7 +473,7 @@ class Meshes:
                 self._names[name] = group
 
     def renew(self, grid: Grid, rank: int) -> None:
-        """Let all meshes contain the present members."""
+        """Rebuild all meshes and their process groups in place, for the present members."""
         groups = {
             axes: cast(dist.ProcessGroup, dist.new_group([*grid.ranks_along(axes, rank)]))
             for axes in ("", *grid.all_axes)
@@ -461,7 +496,10 @@ class Meshes:
 
 
 def _axes_of(grid: Grid, of_units: Mapping[str | None, str], name: str | None, size: int, distance: int) -> str:
-    """Those of a mesh's dimension; `of_units`: by name, those of the dimensions that `fully_shard` was given."""
+    """Return the axes that a mesh's dimension stands for; raise NotElastic if there are none.
+
+    `of_units`: by name, the axes of the dimensions that `fully_shard` was given.
+    """
     if size == 1 or (name in of_units and grid.stride(of_units[name]) == (size, distance)):
         return of_units.get(name, "")
     if axes := grid.axes_of(size, distance, name):
@@ -498,7 +536,7 @@ def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
 
 
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
-    """Let models belong to the present members. Their rows are zero until a state is loaded.
+    """Reshard units in place for the present members. Their local shards are zero until a state is loaded.
 
     Modules, parameters, and so what optimizers refer to, remain the same objects.
     """
@@ -520,7 +558,7 @@ def recut(units: Sequence[tuple[Any, Unit]]) -> None:
 
 
 def _recut(part: Any, info: FSDPMeshInfo) -> None:
-    """Cut one of torch's `FSDPParam`s anew."""
+    """Reshard one of torch's `FSDPParam`s in place."""
     length, *rest = part._orig_size
     parts = info.shard_mesh_size
     index = info.shard_mesh_rank
@@ -547,14 +585,14 @@ def _recut(part: Any, info: FSDPMeshInfo) -> None:
 
 
 def gradient_of(part: Any, rows: torch.Tensor) -> DTensor:
-    """This worker's rows of a gradient, of any dtype and on any device, as that of one of torch's `FSDPParam`s."""
+    """Wrap a local shard, of any dtype and on any device, as the gradient of one of torch's `FSDPParam`s."""
     parameter = part.sharded_param
     is_alike = (rows.dtype, rows.device) == (parameter.dtype, parameter.device)
     return with_rows(rows if is_alike else rows.to(parameter.device, parameter.dtype), parameter)
 
 
 def _again(spec: DTensorSpec) -> DTensorSpec:
-    """The same without what it has worked out for earlier members of its mesh."""
+    """Return a copy of a spec without what it has cached for earlier members of its mesh."""
     return DTensorSpec(spec.mesh, spec.placements, tensor_meta=spec.tensor_meta)
 
 
@@ -562,7 +600,10 @@ Kinds = dict[Hashable, DTensorSpec]
 
 
 def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
-    """How sharded tensors lie on their meshes: those of experts by `_kind_of_experts`, others by `divided_dim`."""
+    """Return a DTensor spec for each way in which the units' parameters lie on their meshes.
+
+    Those of experts are keyed by `_kind_of_experts`, the others by `divided_dim`.
+    """
     kinds = Kinds()
     for parameter in (part.sharded_param for _, unit in units for part in unit.fsdp_params):
         mesh = parameter.device_mesh
@@ -583,7 +624,7 @@ def contiguous_strides(size: torch.Size) -> tuple[int, ...]:
 
 
 def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
-    """This worker's rows of a tensor."""
+    """Wrap a local shard as the DTensor that `leaf` describes, on the mesh of the parameters of its kind."""
     size = torch.Size(leaf.shape)
     meta = TensorMeta(size, contiguous_strides(size), rows.dtype)
     like = kinds.get(_kind_of_experts(leaf)) or kinds[leaf.divided_dim]
@@ -591,13 +632,13 @@ def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
 
 
 def with_rows(rows: torch.Tensor, like: Any) -> DTensor:
-    """This worker's rows of a tensor that is cut like another one."""
+    """Wrap a local shard as a DTensor that is sharded like `like`."""
     # `__init__` only tells the compiler to stay out, and takes ten times as long.
     return DTensor.__new__(DTensor, rows, like._spec, requires_grad=False)
 
 
 def plain_parameters(sharded: Sequence[Any]) -> list[nn.Parameter]:
-    """Parameters in the memory of this worker's rows, with those of the gradients."""
+    """Return plain parameters in the memory of the local shards, with the local shards of the gradients."""
     are_trained = map(attrgetter("requires_grad"), sharded)
     plain: list[Any] = [*map(torch.Tensor._make_subclass, repeat(nn.Parameter), map(local_of, sharded), are_trained)]
     for parameter, gradient in zip(plain, map(attrgetter("grad"), sharded), strict=True):
@@ -607,7 +648,7 @@ def plain_parameters(sharded: Sequence[Any]) -> list[nn.Parameter]:
 
 
 def plain_states(states: Sequence[dict[str, Any] | None]) -> list[dict[str, Any]]:
-    """Those of an optimizer for some parameters, with this worker's rows in place of sharded tensors."""
+    """Return copies of an optimizer's per-parameter states, with local shards in place of sharded tensors."""
     plain = [{**(state or {})} for state in states]
     for state in plain:
         for name in state:
@@ -617,7 +658,10 @@ def plain_states(states: Sequence[dict[str, Any] | None]) -> list[dict[str, Any]
 
 
 def sharded_state(plain: dict[str, Any] | None, before: dict[str, Any] | None, parameter: Any) -> dict[str, Any]:
-    """The inverse, after a step. Tensors that the optimizer has changed in place are the same objects as `before`."""
+    """Turn a parameter's state from `plain_states` back into a sharded one, after a step.
+
+    Tensors that the optimizer has changed in place are the same objects as in `before`.
+    """
     state = {**(plain or {})}
     for name in state:
         rows = state[name]
@@ -636,7 +680,7 @@ _ROWS = vars(DTensor)["_local_tensor"]  # the slot itself, which `_Watched` hide
 
 
 class _Watched(DTensor):
-    """A sharded tensor that tells when it is used: whatever computes with one reads its rows."""
+    """A sharded tensor that calls `on_use` when it is used: whatever computes with one reads its local shard."""
 
     __slots__ = ()
 
@@ -667,23 +711,23 @@ def unwatch(tensor: Any) -> None:
 
 
 def all_tensors() -> list[torch.Tensor]:
-    """All DTensors of this process, but parameters."""
+    """Return all DTensors of this process, except parameters."""
     every = live_instances(*_SHARDED_TYPES)
     return [thing for thing in every if type(thing) in _SHARDED_TYPES and not isinstance(thing, nn.Parameter)]
 
 
 def place_in_memory(tensor: torch.Tensor) -> tuple[int, int]:
-    """Where a plain tensor begins; unlike its address, this tells empty ones apart."""
+    """Return the storage and offset at which a plain tensor begins; unlike an address, they tell empty ones apart."""
     return tensor.untyped_storage()._cdata, int(tensor.storage_offset())
 
 
 def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
-    """The same for all names of a sharded tensor, also on a worker that has none of its rows."""
+    """Return a key that is the same for all aliases of a sharded tensor, even if its local shard is empty."""
     return *place_in_memory(_ROWS.__get__(tensor)), tensor.shape
 
 
 def free_rows(tensor: Any) -> None:
-    """Let a sharded tensor, whose values nobody reads any more, take no memory."""
+    """Free the local shard of a sharded tensor whose values nobody reads any more."""
     rows = _ROWS.__get__(tensor)
     _ROWS.__set__(tensor, rows.new_empty(()).expand_as(rows))
 
@@ -692,7 +736,7 @@ _parked = WeakKeyDictionary[Any, DTensor]()
 
 
 def free_parameter(part: Any, device: torch.device) -> None:
-    """The same for one of torch's `FSDPParam`s, until `recut` gives it rows on this device."""
+    """Free the local shard and gradient of one of torch's `FSDPParam`s, until `recut` gives it a shard on `device`."""
     parameter = part.sharded_param
     parameter.grad = None
     free_rows(parameter)
@@ -707,7 +751,7 @@ def free_parameter(part: Any, device: torch.device) -> None:
 
 
 def point_to(tensor: Any, other: Any) -> None:
-    """Make a sharded tensor another name for the rows of another one."""
+    """Make a sharded tensor an alias of another one, with the same local shard and spec."""
     unwatch(tensor)
     tensor._local_tensor = _ROWS.__get__(other).detach()
     tensor._spec = other._spec

@@ -1,4 +1,4 @@
-"""Functions of torch 2.13 to 2.16 that are replaced: they sum by worker, draw by worker, or wait for all.
+"""Replacements for the functions of torch 2.13 to 2.16 that sum by worker, draw by worker, or wait for all.
 
 Scripts import public functions before they join a job, so the private ones that these call are replaced.
 """
@@ -53,7 +53,10 @@ Result = TypeVar("Result")
 
 
 def _inner(decorated: Any) -> CellType:
-    """Where a decorated function of torch holds the one that it calls: what is put there has all its names."""
+    """Return the closure cell in which a decorated function of torch holds the function that it calls.
+
+    A replacement in that cell takes effect under all names of the decorated function.
+    """
     return decorated.__closure__[decorated.__code__.co_freevars.index("func")]
 
 
@@ -61,7 +64,7 @@ def _inner(decorated: Any) -> CellType:
 
 
 def _handlers() -> dict[Any, Any]:
-    """torch's context parallelism puts another dict in its place."""
+    """Return DTensor's present table of custom handlers; torch's context parallelism puts another in its place."""
     return DTensor._op_dispatcher._custom_op_handlers
 
 
@@ -82,7 +85,7 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
 
 
 def draw_as_one() -> None:
-    """Let functions of `nn.init` draw for a sharded parameter as for a whole one, and take this worker's rows.
+    """Let functions of `nn.init` draw for a sharded parameter as for an unsharded one, and keep the local shard.
 
     On a CPU, torch would give every worker the same random numbers for other rows.
     """
@@ -96,7 +99,10 @@ _torch_draw_truncated = torch.nn.init._no_grad_trunc_normal_
 
 @torch.no_grad()
 def _draw_truncated(tensor: Any, *arguments: Any, **options: Any) -> torch.Tensor:
-    """torch draws again while any element is out of bounds, which a worker can't tell from its own rows."""
+    """Fill a tensor with truncated normal values; for a sharded one, draw the unsharded tensor.
+
+    torch draws again while any element is out of bounds, which a worker can't tell from its local shard.
+    """
     if isinstance(tensor.detach(), DTensor):  # a parameter that is gathered for now is whole
         return _draw(_torch_draw_truncated, tensor, *arguments, **options)
     return _torch_draw_truncated(tensor, *arguments, **options)
@@ -109,7 +115,10 @@ def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> D
 
 
 def copy_by_row() -> None:
-    """Let each worker copy its rows by itself: on a new mesh, torch would first work out anew how to do each copy."""
+    """Let each worker run `copy_` on its local shard by itself.
+
+    On a new mesh, torch would first work out anew how to do each copy.
+    """
     _handle(aten.copy_.default, _copy)
 
 
@@ -129,7 +138,7 @@ _to_local = DTensor.to_local
 
 
 def note_local_shards(note: Callable[[torch.Tensor], None]) -> None:
-    """Tell of each shard that the script takes out of its tensor."""
+    """Patch `DTensor.to_local` to call `note` with each local shard that it returns."""
 
     def to_local(tensor: DTensor, **options: Any) -> torch.Tensor:
         shard = _to_local(tensor, **options)
@@ -142,7 +151,10 @@ def note_local_shards(note: Callable[[torch.Tensor], None]) -> None:
 
 @contextmanager
 def detaching_by_row() -> Iterator[None]:
-    """For `state_dict()`: on a new mesh, torch would first work out anew how to detach a tensor of each shape."""
+    """Detach sharded tensors by their local shards in this context, for `state_dict()`.
+
+    On a new mesh, torch would first work out anew how to detach a tensor of each shape.
+    """
     _handle(aten.detach.default, lambda tensor: with_rows(own_rows(tensor), tensor))
     try:
         yield
@@ -164,7 +176,7 @@ def distribute_alone() -> None:
 
 
 class Reductions(Protocol):
-    """Computes numbers from all rows of tensors, with the same bits on any number of workers."""
+    """Computes numbers from all shards of tensors, with the same bits on any number of workers."""
 
     def is_sharded(self, tensor: torch.Tensor) -> bool: ...
 
@@ -177,7 +189,7 @@ _torch_total_norm = _inner(clip_grad._get_total_norm).cell_contents
 
 
 def replace_reductions(reductions: Reductions) -> None:
-    """Let `reductions` compute norms, sums and means of whole tensors: torch's depend on who has which rows."""
+    """Let `reductions` compute norms, sums and means of sharded tensors: torch's depend on who has which shard."""
     _inner(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
     _handle(aten.linalg_vector_norm.default, partial(_norm, reductions))
     _handle(aten._foreach_norm.Scalar, partial(_norms, reductions))
@@ -225,7 +237,7 @@ def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages
 
 
 def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
-    """A number that all workers of a sharded tensor have."""
+    """Return a number as a DTensor that is replicated on the mesh of `like`."""
     local = copy_to_device(torch.tensor(value, dtype=torch.float64).to(dtype or like.dtype), like.device)
     return DTensor.from_local(local, like.device_mesh, [Replicate()] * like.device_mesh.ndim, run_check=False)
 
@@ -234,7 +246,7 @@ def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
 
 
 class Gathers(Protocol):
-    """Runs what needs the rows of all workers, perhaps again after a loss."""
+    """Runs work that needs the shards of all workers, perhaps again after a failure."""
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result: ...
 
@@ -251,7 +263,7 @@ _load = state_dict_loader._load_state_dict
 
 
 def replace_gathers(gathers: Gathers) -> None:
-    """Let `gathers` run `full_tensor`, `get_state_dict` for whole tensors, and the saving of distributed checkpoints.
+    """Let `gathers` run `full_tensor`, an unsharded `get_state_dict`, and the saving of distributed checkpoints.
 
     Before there are others, every worker loads a checkpoint by itself.
     """
@@ -283,7 +295,7 @@ def replace_gathers(gathers: Gathers) -> None:
 def _save_at_once(
     state_dict: Any, *, async_checkpointer_type: Any = None, async_stager: Any = None, **options: Any
 ) -> Any:
-    """Takes the place of `async_save`, whose thread or process could not use the job's links."""
+    """Save synchronously in place of `async_save`, whose thread or process could not use the built-in transport."""
     saved = Future[Any]()
     staged = Future[None]()
     saved.set_result(state_dict_saver.save(state_dict, **options))

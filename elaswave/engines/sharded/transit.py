@@ -27,7 +27,7 @@ NUM_STAGES = 2  # one is filled while the other is emptied
 
 
 class Slice(NamedTuple):
-    """Of the `piece` with this number, in words; `position`: of its first word in the whole state."""
+    """A range of words in the `piece` with this number. `position`: that of its first word in the whole state."""
 
     piece: int
     start: int
@@ -36,7 +36,7 @@ class Slice(NamedTuple):
 
 
 def chunk_bytes_for(largest_bytes: int) -> int:
-    """The same for all shards, so that senders and receivers cut alike."""
+    """Return the size of a chunk in bytes. It is the same for all shards, so that senders and receivers cut alike."""
     num_chunks = min(CHUNKS_MAX, max(CHUNKS_MIN, largest_bytes // LARGE_BYTES))
     return max(CHUNK_BYTES_MIN, ALIGNMENT * -(-largest_bytes // (num_chunks * ALIGNMENT)))
 
@@ -61,12 +61,14 @@ def chunks_of(ranges: Ranges, size: int) -> list[list[Slice]]:
 
 @cache
 def _streams(device: torch.device) -> tuple[torch.Stream, torch.Stream]:
-    """To the host, and to other nodes."""
+    """Return a device's two streams for copies: to the host, and to other nodes."""
     return torch.Stream(device), torch.Stream(device)
 
 
 class Transit:
-    """All workers call `queue` alike, as its sends share NCCL's queue with the collectives of the batches.
+    """The copy of one snapshot from the device to the host and to its holders, in chunks.
+
+    All workers call `queue` alike, as its sends share NCCL's queue with the collectives of the batches.
 
     Args:
         pieces: of the script's tensors, see `pieces_of`.
@@ -108,7 +110,7 @@ class Transit:
         return scratch(self._stage_bytes, torch.uint8, self._device)
 
     def queue(self, num_due: int) -> None:
-        """Let the device work on the first so many chunks. Raises PeerLost."""
+        """Queue the copies of the first `num_due` chunks on the device, unless they are queued. Raises PeerLost."""
         to_host, to_nodes = _streams(self._device)
         while self._num_queued < min(num_due, self.num_chunks):
             number = self._num_queued
@@ -140,6 +142,7 @@ class Transit:
             torch.cat([pieces[part.piece][width * part.start : width * part.stop] for part in slices], out=stage)
 
     def _keep(self, stage: torch.Tensor, slices: Sequence[Slice], target: torch.Tensor) -> None:
+        """Queue the copy of a stage to the host, and its digest if the transit is checked."""
         if not slices:
             return
         target.copy_(stage, non_blocking=True)
@@ -148,7 +151,7 @@ class Transit:
             self._digests.add("", ranges, {"": stage.view(self._word)})
 
     def _exchange(self, stage: torch.Tensor, span: slice) -> torch.Event:
-        """Returns the event after which the stage has been sent."""
+        """Send a stage to the holders and receive the owners' chunks; return the event after which it is sent."""
         assert self._holders is not None
         targets = {owner: copy[span] for owner, copy in self._copies.items() if len(copy) > span.start}
         receives = {owner: self._receiving_stages[owner][: len(target)] for owner, target in targets.items()}
@@ -165,7 +168,10 @@ class Transit:
             torch.accelerator.current_stream().wait_stream(stream)
 
     def pending_reads(self) -> list[PendingRead]:
-        """Queue the rest; after these reads and `confirm_results`, all chunks are here. Raises PeerLost."""
+        """Queue the remaining chunks, and return the reads that wait for them. Raises PeerLost.
+
+        After these reads and `confirm_results`, all chunks are here.
+        """
         try:
             self.queue(self.num_chunks)
         finally:
@@ -175,5 +181,5 @@ class Transit:
 
     @property
     def is_intact(self) -> bool:
-        """After these reads: whether the chunks have the bytes with which the step has ended."""
+        """Whether the chunks have the bytes with which the step has ended; valid after the `pending_reads`."""
         return self._digests is None or self._digests.total == self.snapshot.digests[self.snapshot.own_part]

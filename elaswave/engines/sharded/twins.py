@@ -1,4 +1,4 @@
-"""Parameters that stand for the rows of neighbours in one step of an optimizer, which steps them with the own ones.
+"""Twins: parameters that stand for the neighbours' shards in one step of an optimizer, beside the worker's own.
 
 An optimizer's result for a row depends on that row alone, see `optimizer_trials.steps_by_row`. So a twin gets the bits
 that its owner gets, and the script's settings, schedules and subclasses apply to both without anybody knowing them.
@@ -24,7 +24,10 @@ WEIGHTS = None  # in place of a name in the state of an optimizer
 
 
 def sampled_parameters(optimizer: torch.optim.Optimizer, step: int) -> list[nn.Parameter]:
-    """Some of the sharded parameters that its next step changes: of each group, and others in each step."""
+    """Return a sample of the sharded parameters that an optimizer's next step changes.
+
+    It has some of each parameter group, and others in each step.
+    """
     sampled = list[nn.Parameter]()
     for group in optimizer.param_groups:
         trained = [parameter for parameter in group["params"] if is_sharded(parameter) and parameter.grad is not None]
@@ -93,7 +96,7 @@ def _sharded(parameter: nn.Parameter, state: Mapping[str, Any]) -> Iterator[tupl
 
 
 class StepDigests(NamedTuple):
-    """What a worker has given an optimizer for one shard, and what it has got."""
+    """Digests of what a worker has given an optimizer for one shard, and of what it has got."""
 
     call: int  # number of the call of an optimizer within the step
     part: int
@@ -109,7 +112,10 @@ def add_digest(
     *,
     with_gradients: bool,
 ) -> None:
-    """Of the rows of parameters and of their state, which is the same for sharded ones and for their twins."""
+    """Add the local shards of parameters and of their optimizer state to the digest with this key.
+
+    Sharded parameters and their twins give the same digest.
+    """
     tensors = dict[str, torch.Tensor]()
     for index, parameter in parameters.items():
         named = {"weights": parameter, "gradient": parameter.grad if with_gradients else None}
@@ -121,7 +127,10 @@ def add_digest(
 
 
 def outvoted(digests_by_rank: Sequence[Sequence[StepDigests]]) -> set[int]:
-    """Ranks whose outputs differ from those of most others with the same inputs; without a majority, all of these."""
+    """Return the ranks whose outputs differ from those of most ranks with the same inputs.
+
+    Without a majority, all ranks with these inputs are returned.
+    """
     votes = defaultdict[tuple[int, int, int], dict[int, int]](dict)
     for rank, its_digests in enumerate(digests_by_rank):
         for call, part, inputs, outputs in its_digests:

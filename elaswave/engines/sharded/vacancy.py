@@ -1,7 +1,8 @@
-"""A model-parallel group has lost a worker: all others keep their processes and snapshots, and wait between two steps.
+"""The wait for a replacement after a worker of a model-parallel group has failed.
 
-Nothing is cut anew meanwhile, so the replacement fetches only its own shard. If none comes, the rest of that group
-leaves; or the job saves and ends, if it can't do without them.
+All other workers keep their processes and snapshots, and wait between two steps. Nothing is resharded meanwhile, so
+the replacement fetches only its own shard. If none comes, the rest of that group leaves; or the job saves and ends,
+if it can't do without them.
 """
 
 import sys
@@ -25,9 +26,11 @@ LEAVES = "this worker's model-parallel group is incomplete; a new worker takes i
 
 
 class Vacancy:
-    """Attributes:
-    plan: while it is open, the state that all go back to, and who has which shard of it.
-    members: ids of the workers that have agreed on that plan.
+    """The wait of the survivors while a model-parallel group is incomplete.
+
+    Attributes:
+        plan: while the vacancy is open, the state that all go back to, and who has which shard of it.
+        members: ids of the workers that have agreed on that plan.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -40,7 +43,7 @@ class Vacancy:
 
     @property
     def is_open(self) -> bool:
-        """The script's tensors are worthless meanwhile."""
+        """Whether a model-parallel group is incomplete. The script's tensors are invalid meanwhile."""
         return self.plan is not None
 
     def open(self, plan: RestorePlan) -> None:
@@ -54,6 +57,7 @@ class Vacancy:
         self._node_ids = {*self._engine.rows.snapshots.nodes()}
 
     def served_parts(self) -> ServedParts | None:
+        """Return the parts of a checkpoint that this worker writes during a vacancy; None if there is no vacancy."""
         if self.plan is None:
             return None
         numbers = [part for part, server in enumerate(self.plan.servers) if server == self._loop.workers.own_id]
@@ -63,7 +67,7 @@ class Vacancy:
 
     @property
     def lacking(self) -> list[list[int]]:
-        """For each incomplete group, the ranks that it lacks."""
+        """The missing ranks of each incomplete model-parallel group."""
         view = self._member.view
         ranks = view.ranks_by_worker() if view else {}
         present = [ranks.get(worker_id, 0) for worker_id in self._loop.workers.ids]
@@ -81,12 +85,15 @@ class Vacancy:
         return any(map({*client.coming_ranks, *client.newest_view.ranks()}.issuperset, self.lacking))
 
     def can_shrink(self, plan: RestorePlan) -> bool:
-        """Whether the whole groups have all shards."""
+        """Return whether the complete model-parallel groups together hold all shards."""
         staying = {*self._engine.able_to_compute(self._loop.workers.ids)}
         return not any(map(staying.isdisjoint, plan.holders))
 
     def report(self) -> dict[str, Any]:
-        """`waits_until`: the last step behind which this worker comes to a place where new ones join."""
+        """Return what the others need from this worker to decide whether to wait for a replacement.
+
+        `waits_until`: the last step after which this worker comes to a place where new workers join.
+        """
         loop = self._loop
         rows = self._engine.rows
         has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
@@ -108,7 +115,10 @@ class Vacancy:
     # -- the wait, and its ends --------------------------------------------------------------------------------
 
     def must_wait(self) -> bool:
-        """Between two steps. Collective; raises what `leave` does, or LaunchError when the state is saved."""
+        """Return whether the workers must keep waiting for a replacement, between two steps.
+
+        Collective. When the wait is over, this raises what `leave` does, or saves the state and raises LaunchError.
+        """
         if self.plan is None:
             return False
         can_shrink = self.can_shrink(self.plan)
@@ -127,7 +137,10 @@ class Vacancy:
         self.leave()
 
     def leave(self) -> NoReturn:
-        """The workers of incomplete groups make room for new ones. The others raise PeerLost when all are gone."""
+        """Let the workers of incomplete groups leave the job, to make room for new ones.
+
+        These raise Fenced; the other workers raise PeerLost when all of them are gone.
+        """
         member = self._member
         workers = self._loop.workers
         leaving = {*workers.ids} - {*self._engine.able_to_compute(workers.ids)}

@@ -1,4 +1,4 @@
-"""Steps of optimizers that need whole parameters, such as Muon: each parameter is stepped by one worker.
+"""Steps of optimizers that need unsharded parameters, such as Muon: each parameter is stepped by one worker.
 
 The workers send it their shards of the weights, the gradient and the optimizer's state. It steps them with the script's
 own optimizer, and sends the new shards back. Between steps all is sharded, so snapshots and checkpoints cover it.
@@ -35,7 +35,7 @@ VOTES = 3  # workers that step each parameter in a step that is rechecked
 
 
 def assign(sizes: Sequence[int], workers: int) -> list[int]:
-    """The rank that steps each parameter: the largest come first, each to the worker that has the least so far."""
+    """Return the rank that steps each parameter. The largest come first, each to the rank with the least so far."""
     loads = [(0, rank) for rank in range(workers)]
     ranks = [0] * len(sizes)
     for number in sorted(range(len(sizes)), key=lambda number: -sizes[number]):
@@ -45,7 +45,7 @@ def assign(sizes: Sequence[int], workers: int) -> list[int]:
 
 
 def shard_in(whole: torch.Tensor, leaf: ShardedLeaf, grid: Grid, rank: int) -> torch.Tensor:
-    """The view of a whole tensor that is the shard of a rank."""
+    """Return the view of an unsharded tensor that is the shard of a rank."""
     grid = grid.divided_by(leaf.partners)
     _, index, partner = grid.coordinates(rank)
     if leaf.is_divided:
@@ -55,12 +55,12 @@ def shard_in(whole: torch.Tensor, leaf: ShardedLeaf, grid: Grid, rank: int) -> t
 
 
 def sources(leaf: ShardedLeaf, grid: Grid, rank: int) -> tuple[int, ...]:
-    """The ranks in the replica of a worker whose shards make up a whole tensor."""
+    """Return the ranks in a worker's replica whose shards make up the unsharded tensor."""
     return grid.divided_by(leaf.partners).ranks_along("shards partners" if leaf.is_divided else "shards", rank)
 
 
 class WholeSteps:
-    """Lets optimizers that need whole parameters see them, between the script's own hooks."""
+    """Lets optimizers that need unsharded parameters see them, between the script's own hooks."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -115,7 +115,7 @@ class WholeSteps:
 
 
 class WholeStep:
-    """One step of an optimizer. If the other workers can't answer, it changes no weights."""
+    """One step of an optimizer on unsharded parameters. If the other workers can't answer, it changes no weights."""
 
     def __init__(self, engine: "ShardedEngine", optimizer: Optimizer, quantizer: Quantizer | None) -> None:
         self._engine = engine
@@ -134,6 +134,7 @@ class WholeStep:
         self._after_step = ExitStack()
 
     def begin(self) -> None:
+        """Gather the parameters that this worker steps, and put them in the optimizer in place of the sharded ones."""
         optimizer = self._optimizer
         is_checked = self._engine.is_live and self._engine.loop.rechecks.checks_updates
         self._engine.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
@@ -152,6 +153,7 @@ class WholeStep:
             torch_fsdp.watch(parameter, partial(_refuse_use, optimizer))
 
     def end(self) -> None:
+        """Give the optimizer its sharded parameters back, and scatter the new weights and states to all workers."""
         optimizer = self._optimizer
         for parameter in self._parameters:
             torch_fsdp.unwatch(parameter)
@@ -164,7 +166,7 @@ class WholeStep:
             self._make_missing_states()
 
     def _gather(self, votes: int) -> None:
-        """Each parameter goes to the worker that steps it, and to those after it that recheck it."""
+        """Gather each parameter on the worker that steps it, and on the `votes - 1` next ones that recheck it."""
         transfer = Transfer(self._grid, self._rank)
         gathered = dict[int, tuple[nn.Parameter, dict[str, Any]]]()
         for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
@@ -180,14 +182,17 @@ class WholeStep:
     def _as_whole(
         self, parameter: nn.Parameter, whole_of: Callable[[torch.Tensor], torch.Tensor]
     ) -> tuple[nn.Parameter, dict[str, Any]]:
-        """A plain parameter with its gradient, and its state."""
+        """Return a plain parameter with its gradient, and its state; `whole_of` unshards each sharded tensor."""
         whole = nn.Parameter(whole_of(parameter), requires_grad=parameter.requires_grad)
         whole.grad = None if parameter.grad is None else whole_of(parameter.grad)
         state = self._optimizer.state.get(parameter, {})
         return whole, {name: whole_of(value) if is_sharded(value) else value for name, value in state.items()}
 
     def _scatter(self, new_states: Mapping[int, Mapping[str, Any]]) -> None:
-        """Tensors with the shape of their parameter are sharded like it; all workers get the rest of a state."""
+        """Send the new weights and states from the workers that have stepped them to all.
+
+        Tensors with the shape of their parameter are sharded like it; all workers get the rest of a state.
+        """
         engine = self._engine
         own_outlines = [
             self._outline(state, self._parameters[number])
@@ -203,7 +208,7 @@ class WholeStep:
         transfer.run(engine)
 
     def _outline(self, state: Mapping[str, Any], parameter: nn.Parameter) -> list[tuple[str, torch.dtype | None, Any]]:
-        """For each entry of a state: its name, its dtype if it is to be sharded, and otherwise its value."""
+        """Return for each entry of a state its name, its dtype if it is to be sharded, and otherwise its value."""
         outline = list[tuple[str, torch.dtype | None, Any]]()
         for name, value in state.items():
             if isinstance(value, torch.Tensor) and type(value) not in (torch.Tensor, nn.Parameter):
@@ -216,7 +221,7 @@ class WholeStep:
     def _adopt_outline(
         self, parameter: nn.Parameter, outline: Sequence[tuple[str, torch.dtype | None, Any]]
     ) -> list[tuple[str, torch.Tensor]]:
-        """Give a parameter such a state; returns its sharded tensors, which are still to be filled."""
+        """Give a parameter a state with this outline, and return its sharded tensors, which are still to be filled."""
         before = self._optimizer.state.pop(parameter, {})
         state = dict[str, Any]()
         for name, dtype, value in outline:
@@ -231,7 +236,10 @@ class WholeStep:
         return [(name, value) for name, value in state.items() if is_sharded(value)]
 
     def _make_missing_states(self) -> None:
-        """Scripts and checkpoints expect a state after the first step: make it from this worker's shards alone."""
+        """Make the optimizer states that are missing from this worker's shards alone.
+
+        Scripts and checkpoints expect a state after the first step.
+        """
         for number, group in enumerate(self._optimizer.param_groups):
             for index, parameter in enumerate(group["params"]):
                 entries = self._optimizer.state.get(parameter, {}).values()
@@ -257,7 +265,7 @@ class Transfer:
         self._copies = list[tuple[torch.Tensor, torch.Tensor]]()  # targets and sources, when all has arrived
 
     def gather(self, sharded: torch.Tensor, ranks: Sequence[int]) -> torch.Tensor:
-        """The whole tensor on these ranks, which `run` fills; an empty one on the others."""
+        """Plan to gather a tensor on these ranks, and return the tensor that `run` fills; empty on other ranks."""
         leaf = leaf_of(sharded, self._grid.degrees)
         rows = own_rows(sharded)
         own_sources = sources(leaf, self._grid, self._rank)
@@ -272,7 +280,7 @@ class Transfer:
         return whole
 
     def scatter(self, whole: torch.Tensor | None, sharded: torch.Tensor, source: int) -> None:
-        """Fill the shards of all workers from the whole tensor that rank `source` has."""
+        """Plan to fill the shards of all workers from the unsharded tensor that rank `source` has."""
         rows = own_rows(sharded)
         if source != self._rank:
             self._receive(rows, source, rows)
@@ -297,7 +305,7 @@ class Transfer:
             self._copies.append((target, buffer))
 
     def run(self, engine: "ShardedEngine") -> None:
-        """Raises PeerLost."""
+        """Carry out all planned sends, receives and copies. Raises PeerLost."""
         devices = (part.sharded_param.device for _, unit in engine.kept.units for part in unit.fsdp_params)
         for device in dict.fromkeys(devices):
             engine.shift(device, [*_on(device, self._sends)], [*_on(device, self._receives)])

@@ -1,7 +1,7 @@
-"""What a script gets from the rows of all workers: weights, norms and sums, whole tensors, distributed checkpoints.
+"""Results that need the shards of all workers: weights, norms and sums, unsharded tensors, distributed checkpoints.
 
-Within a step, a loss makes the result worthless, and the step is offered again. Outside of steps nothing is offered
-again, so the others cut the rows anew, and repeat the call.
+Within a step, a failure makes the result invalid, and the step is offered again. Outside of steps nothing is offered
+again, so the survivors reshard the state, and repeat the call.
 """
 
 import math
@@ -53,7 +53,9 @@ class Gather(AllGather):
 
 
 class WholeTensors:
-    """See `torch_patches.Reductions` and `torch_patches.Gathers`.
+    """Computes norms and sums of sharded tensors, and runs gathers and saves so that they survive a failure.
+
+    See `torch_patches.Reductions` and `torch_patches.Gathers`.
 
     Attributes:
         repeats: the present call is repeated if a member is lost.
@@ -75,7 +77,7 @@ class WholeTensors:
         return tensor.is_floating_point() and self._kept.is_sharded(tensor)
 
     def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]:
-        """The norm of each group of tensors, of which some are sharded."""
+        """Return the norm of each group of tensors, of which some are sharded."""
         if order == math.inf:
             largest = self._of_all_rows("computes a norm", groups, partial(_each, _largest), _maximum)
             return [float(np.max(values, initial=0.0)) for values in largest]
@@ -93,9 +95,10 @@ class WholeTensors:
         by_row: Callable[[Sequence[torch.Tensor]], torch.Tensor],
         shorten: Callable[[np.ndarray], list[float]],
     ) -> list[list[float]]:
-        """For each group of tensors, the numbers that all workers compute from their rows, which are never divided.
+        """Reduce the rows of all workers' shards to a few numbers for each group of tensors, and return these.
 
-        `by_row` returns one number for each row of some tensors.
+        `by_row` returns one number for each row of some tensors; sharding never divides a row. `shorten` reduces many
+        such numbers to a few.
         """
         engine = self._engine
 
@@ -130,6 +133,10 @@ class WholeTensors:
         return [part.detach() if part.requires_grad else part for part in filter(torch.Tensor.numel, parts)]
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
+        """Run `work`, which gathers unsharded tensors; outside of steps, repeat it after a failure.
+
+        `only_first_gets`: only the first worker receives the tensors.
+        """
         workers = self._engine.loop.workers
 
         def attempt() -> tuple[set[str], Result]:
@@ -143,7 +150,10 @@ class WholeTensors:
         return result
 
     def write_checkpoint(self, write: Callable[[], Result]) -> Result | None:
-        """None if a member is lost in a step: the script writes again when that is offered again."""
+        """Run `write` on all workers, and return its result.
+
+        Return None if a member fails within a step: the script writes again when that step is offered again.
+        """
         engine = self._engine
 
         def attempt() -> Result | None:
@@ -164,7 +174,7 @@ class WholeTensors:
         return write() if engine.member.has_finished else self._surviving(attempt)
 
     def _surviving(self, work: Callable[[], Result]) -> Result:
-        """Do something together with the others; outside of steps again and again, until no member is lost in it."""
+        """Run `work` together with the others; outside of steps, repeat it until no member fails in it."""
         engine = self._engine
         if (
             self.repeats
@@ -201,7 +211,7 @@ def _row_sums(rows: torch.Tensor) -> torch.Tensor:
 
 
 def _power_sums(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
-    """For each row, the sum of a power of its elements; a device squares all tensors in one launch."""
+    """Return for each row the sum of a power of its absolute values; a device squares all tensors in one launch."""
     kinds = {(rows.is_cpu, rows.dtype) for rows in tensors}
     if order == 2 and not any(is_cpu or dtype is torch.float64 for is_cpu, dtype in kinds):
         return in_torch.square_sums_of_rows([*map(torch.Tensor.float, tensors)])
@@ -221,7 +231,7 @@ def _maximum(values: np.ndarray) -> list[float]:
 
 
 def _exact_terms(values: np.ndarray) -> list[float]:
-    """A few numbers that have exactly the same sum as these."""
+    """Return a few numbers that have exactly the same sum as `values`."""
     if not np.isfinite(values).all():
         return np.unique(values[~np.isfinite(values)]).tolist()
     mantissas, exponents = np.frexp(values)
@@ -239,5 +249,5 @@ def _exact_terms(values: np.ndarray) -> list[float]:
 
 
 def _total(terms: Sequence[float]) -> float:
-    """The sum, rounded once."""
+    """Return the sum of the terms, rounded once."""
     return math.fsum(terms) if all(map(math.isfinite, terms)) else sum(terms)

@@ -27,7 +27,10 @@ NO_BUCKET = -1
 
 
 class WholeWeights:
-    """The engine calls the methods that have the names of its own; they do nothing in a job without such models."""
+    """Gathers the unsharded weights of models with masters, and reduces their gradients bucket by bucket.
+
+    The engine calls the methods that have the names of its own; they do nothing in a job without such models.
+    """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
@@ -53,12 +56,12 @@ class WholeWeights:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def adopt_changes(self) -> None:
-        """The masters are about to be read, and the script may have changed its model."""
+        """Copy what the script has changed in its model into the masters, before these are read."""
         for master in self._masters:
             master.adopt_changes()
 
     def _masters_in(self, optimizer: torch.optim.Optimizer) -> list[Master]:
-        """None within a step that another one calls."""
+        """Return the trained masters that an optimizer steps; there are none within a step that another step calls."""
         stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         return [
             master for master in self._masters if id(master.sharded_param) in stepped and master.whole.requires_grad
@@ -75,14 +78,14 @@ class WholeWeights:
             self._engine.communicate(self._gather_stale)
 
     def before_commit(self) -> None:
-        """Raises PeerLost."""
+        """Bring masters and unsharded weights into agreement, and drop the masters' gradients. Raises PeerLost."""
         self.adopt_changes()
         self._gather_stale()
         for master in self._masters:
             master.sharded_param.grad = None  # the model's `zero_grad` doesn't reach them
 
     def after_restoring(self) -> None:
-        """Any worker may have loaded its masters. Collective; raises PeerLost.
+        """Gather the unsharded weights again if any worker has loaded its masters. Collective; raises PeerLost.
 
         A worker that has still to run the rest of an abandoned step will load them once more, so all wait until then.
         """
@@ -128,6 +131,7 @@ class WholeWeights:
                     self._gradient_hooks[master] = master.whole.register_post_accumulate_grad_hook(take)
 
     def _take_gradient(self, number: int, master: Master, whole: nn.Parameter) -> None:
+        """Move a weight's new gradient into its bucket, and reduce the bucket once it has all of its gradients."""
         engine = self._engine
         gradient = whole.grad
         if gradient is None or engine.loop.status.open_batch is None:
@@ -153,7 +157,7 @@ class WholeWeights:
             give_zero_gradients(master.sharded_param for master in self._masters)
 
     def _reduce_until(self, ready: int) -> None:
-        """Take part in reductions until that of this bucket; for `NO_BUCKET`, until all have finished their batches."""
+        """Take part in reductions until that of bucket `ready`; for `NO_BUCKET`, until all have ended their batches."""
         engine = self._engine
         while rows := engine.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
             (number,) = max(rows)
@@ -187,5 +191,5 @@ class WholeWeights:
 
     @cached_property
     def _stream(self) -> Any:
-        """Reductions run beside the backward pass."""
+        """The stream in which reductions run beside the backward pass."""
         return self._device_module.Stream(priority=-1)
