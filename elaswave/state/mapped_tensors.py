@@ -26,7 +26,10 @@ FREE_SHARE_MIN = 0.05  # of a file system, which tensors leave to others
 
 @dataclass(frozen=True, slots=True)
 class FileRegion:
-    """Where the bytes of a tensor came from. The tensor or the file may have changed since: compare before use."""
+    """The place in a file that the bytes of a tensor came from.
+
+    The tensor or the file may have changed since: compare them before use.
+    """
 
     path: Path
     offset: int
@@ -51,13 +54,13 @@ class _Mapping(NamedTuple):
 
 
 def regions_of(tensors: Sequence[torch.Tensor]) -> list[FileRegion | None]:
-    """The file behind each tensor; None for one in ordinary memory."""
+    """Return the region of the file that each tensor is mapped from; None for a tensor in ordinary memory."""
     mappings = _mappings() if any(map(_has_foreign_memory, tensors)) else []
     return [_region_of(tensor, mappings) if _has_foreign_memory(tensor) else None for tensor in tensors]
 
 
 def _has_foreign_memory(tensor: torch.Tensor) -> bool:
-    """Whether something else than torch's allocator provides its memory."""
+    """Return whether something other than torch's allocator provides a tensor's memory."""
     return _is_one_block(tensor) and not tensor.untyped_storage().resizable()
 
 
@@ -84,14 +87,14 @@ def _region_of(tensor: torch.Tensor, mappings: Sequence[_Mapping]) -> FileRegion
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements of a tensor as flat uint8; in the same memory if it is contiguous, and no conjugate."""
+    """Return the elements of a tensor as flat uint8; in the same memory if it is contiguous, and no conjugate."""
     if not tensor.numel():
         return tensor.new_empty(0, dtype=torch.uint8)
     return flat(tensor).view(torch.uint8)
 
 
 def have_same_bytes(first: torch.Tensor, second: torch.Tensor) -> bool:
-    """Of contiguous tensors on the host; five times as fast as `torch.equal`."""
+    """Return whether two contiguous host tensors have the same bytes; five times as fast as `torch.equal`."""
     return first.nbytes == second.nbytes and not _MEMCMP(first.data_ptr(), second.data_ptr(), first.nbytes)
 
 
@@ -104,7 +107,10 @@ _MEMCMP = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctype
 
 
 def spill(tensor: torch.Tensor) -> torch.Tensor:
-    """An equal tensor on a temporary file without a name, which is gone with it; see `moved_to_file`."""
+    """Return an equal tensor that is mapped from a nameless temporary file, which is gone with it.
+
+    See `moved_to_file` for the cases in which the tensor itself is returned.
+    """
 
     def store(tensor: torch.Tensor) -> torch.Tensor:
         with tempfile.TemporaryFile() as file:
@@ -116,7 +122,10 @@ def spill(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def moved_to_file(tensor: torch.Tensor, store: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
-    """What `store` returns; the tensor itself if it is mapped already, isn't contiguous on the CPU, or has no room."""
+    """Move a tensor to a file by `store`, and return the mapped tensor.
+
+    The tensor itself is returned if it is mapped already, isn't contiguous on the CPU, or the file system has no room.
+    """
     if not _is_one_block(tensor) or _has_foreign_memory(tensor):
         return tensor
     try:
@@ -132,7 +141,10 @@ def _warn_once(why: str) -> None:
 
 
 def write_bytes(tensor: torch.Tensor, path: Path) -> None:
-    """Write a file in the temporary folder, for `mapped_like`; raises OSError before its file system is full."""
+    """Write a tensor's bytes to a file in the temporary folder, for `mapped_like`.
+
+    Raises OSError before that file system is full.
+    """
     usage = shutil.disk_usage(tempfile.gettempdir())
     if usage.free - tensor.nbytes < FREE_SHARE_MIN * usage.total:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -140,5 +152,5 @@ def write_bytes(tensor: torch.Tensor, path: Path) -> None:
 
 
 def mapped_like(tensor: torch.Tensor, path: Path) -> torch.Tensor:
-    """A tensor of the same shape and dtype on the bytes of a file; writes to it don't reach the file."""
+    """Map a file as a tensor with the shape and dtype of `tensor`; writes to it don't reach the file."""
     return torch.from_file(str(path), shared=False, size=tensor.numel(), dtype=tensor.dtype).view(tensor.shape)

@@ -28,12 +28,12 @@ def limit_of(module: nn.Module) -> NormLimit | None:
 
 
 def changed_rows(weights: torch.Tensor, before: torch.Tensor) -> torch.Tensor:
-    """(rows,) bool."""
+    """Return which rows of the weights differ from `before`, as (rows,) bool."""
     return (weights.detach() != before.detach()).any(1)
 
 
 def renormalize(weights: torch.Tensor, rows: torch.Tensor, limit: NormLimit) -> None:
-    """Renormalise rows, by number, of a whole embedding."""
+    """Renormalise the rows with these numbers in an unsharded embedding."""
     torch.embedding_renorm_(weights.detach(), rows.to(weights.device), limit.max_norm, limit.norm_type)
 
 
@@ -45,7 +45,9 @@ def renormalize_in_shard(
     rows: torch.Tensor,
     limit: NormLimit,
 ) -> None:
-    """The same in a flat shard, which may have only a part of a row; so norms are those of the whole `weights`.
+    """Renormalise an embedding's rows within a flat shard.
+
+    The shard may have only a part of a row, so the norms are taken from the unsharded `weights`.
 
     The shard has `ranges` of all elements, and the embedding has `bounds`.
     """

@@ -26,7 +26,7 @@ _SCALE = 1 << 16
 
 
 class Streams:
-    """Random numbers for the current samples, of `step`, from 1."""
+    """Random numbers for the current samples of a `step`, which counts from 1."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -41,7 +41,7 @@ class Streams:
         self._samples = tuple(samples)
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
-        """Bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i."""
+        """Return a bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i."""
         size = self._row_size(shape)
         out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
@@ -51,7 +51,7 @@ class Streams:
         return torch.from_numpy(out).view(shape)
 
     def normals(self, layer: int, site: int, shape: tuple[int, ...]) -> torch.Tensor:
-        """Standard normal float32 of `shape`; row i belongs to sample i."""
+        """Return standard normal float32 values of `shape`; row i belongs to sample i."""
         out = np.empty((shape[0], self._row_size(shape)), np.float32)
         for row, sample in zip(out, self._samples, strict=True):
             self._start_stream(key_of(self._seed, self.step, sample, layer, site))
@@ -76,7 +76,7 @@ class Streams:
 
 
 def key_of(*parts: int) -> int:
-    """64 bits from a sequence of integers, by a chain of splitmix64."""
+    """Hash a sequence of integers to 64 bits, by a chain of splitmix64."""
     key = 0x243F6A8885A308D3
     for part in parts:
         key = mix(key ^ (part & ((1 << 64) - 1)))
@@ -97,7 +97,7 @@ def state_of(generator: Any) -> Any:
 
 
 def state_text(generator: Any) -> str:
-    """A state in a form that can be compared."""
+    """Return a generator's state as text, which can be compared."""
 
     def text_of(state: Any) -> str:
         if isinstance(state, dict):
@@ -141,13 +141,13 @@ def seed_global(key: int, generators: Iterable[Any] = GLOBAL_GENERATORS) -> None
 
 
 class SavedStates:
-    """The states that some generators have now."""
+    """The states that some generators had when this object was made."""
 
     def __init__(self, generators: Iterable[Any]) -> None:
         self._states = [(generator, state_of(generator)) for generator in generators]
 
     def changed(self) -> list[Any]:
-        """The generators that have drawn or were seeded since."""
+        """Return the generators that have drawn or were seeded since their states were saved."""
         return [generator for generator, state in self._states if not _is_same_state(state, state_of(generator))]
 
     def restore(self) -> None:
@@ -167,7 +167,7 @@ def _is_same_state(state: Any, other: Any) -> bool:
 
 @contextmanager
 def restoring(generators: Iterable[Any]) -> Iterator[None]:
-    """After this context the generators have the states that they had before."""
+    """Restore the states of the generators at the end of this context."""
     saved = SavedStates(generators)
     try:
         yield

@@ -1,4 +1,4 @@
-"""States of objects as simpler values: to store them for `torch.load`, and to send them to others without pickle."""
+"""Converts states of objects to simpler values, to store them for `torch.load` and to send them without pickle."""
 
 import base64
 import copy
@@ -54,7 +54,7 @@ def _dtype(descr: Any) -> np.dtype:
 
 
 def _build_enum_member(module: str, path: str, name: str) -> Enum:
-    """A member of an enumeration that this process knows: nothing is imported for a state."""
+    """Return a member of an enumeration that this process has imported; nothing is imported for a state."""
     holder: Any = sys.modules.get(module)
     for part in path.split("."):
         holder = getattr(holder, part, None)
@@ -135,7 +135,7 @@ _IMMUTABLE_BASES = tuple(base for base in BASES if base in IMMUTABLE_TYPES)
 
 
 def is_immutable(value: Any) -> bool:
-    """Whether a value is data that can't change, and holds nothing that can. It runs no code of the value."""
+    """Return whether a value is data that can't change, and holds nothing that can. No code of the value is run."""
     kind = type(value)
     if kind in IMMUTABLE_TYPES or issubclass(kind, _IMMUTABLE_BASES):
         return True
@@ -143,7 +143,7 @@ def is_immutable(value: Any) -> bool:
 
 
 def storable(value: Any, name: str = "state") -> Any:
-    """The same value, made of tensors, numbers, strings, lists, tuples and dicts: `torch.load` reads these safely.
+    """Convert a value to tensors, numbers, strings, lists, tuples and dicts, which `torch.load` reads safely.
 
     Refuses types that are not in `FORMS`; `name`: of the value, for messages.
     """
@@ -165,7 +165,7 @@ def is_storable(value: Any) -> bool:
 
 
 def _storable(value: Any, key_path: list[Any]) -> Any:
-    """After a TypeError, `key_path` has the keys that lead to the value that was refused."""
+    """Convert a value for `storable`. After a TypeError, `key_path` has the keys that lead to the refused value."""
     if value is None or type(value) in SIMPLE:
         return value
     if isinstance(value, torch.Tensor) and value.layout is torch.strided:
@@ -198,14 +198,14 @@ def _storable_item(value: Any, key: Any, key_path: list[Any]) -> Any:
 
 
 def from_storable(value: Any) -> Any:
-    """The inverse of `storable`."""
+    """Rebuild a value from the result of `storable`."""
     if isinstance(value, dict) and KIND in value:
         return FORMS[value[KIND]].build(*from_storable(value[BODY]))
     return map_items(value, from_storable)
 
 
 def map_items(value: Any, function: Callable[[Any], Any]) -> Any:
-    """A dict, list or tuple like this one, with the results of a function for its values; any other value as it is."""
+    """Return a dict, list or tuple like `value` with a function applied to its items; any other value unchanged."""
     if type(value) in (list, tuple):
         return type(value)(map(function, value))
     if not isinstance(value, dict):
@@ -221,7 +221,7 @@ WHOLE = -1
 
 
 class ShardedLeaf(NamedTuple):
-    """Describes a tensor in a state of which each worker has some rows; those of a state are often hashed."""
+    """Describes a sharded tensor in a state. The leaves of a state are often hashed."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -250,7 +250,7 @@ class ShardedLeaf(NamedTuple):
         return self.partner_shape[0] * self.row_bytes
 
     def mark(self, number: int) -> tuple[Any, ...]:
-        """What takes the tensor's place in a state."""
+        """Return the mark: the tuple that takes the place of the tensor with this number in a state."""
         more = (self.partners, self.divided_dim) if self.partners > 1 else ()
         return ROWS, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
 
@@ -260,7 +260,7 @@ def is_mark(value: Any) -> bool:
 
 
 def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
-    """A copy of a state in which `make` has replaced the marks, given their number."""
+    """Return a copy of a state in which each mark is replaced by `make(number, leaf)`."""
     if is_mark(state):
         _, number, shape, kind, *more = state
         return make(number, ShardedLeaf(tuple(shape), getattr(torch, kind), *more))
@@ -269,6 +269,7 @@ def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
 
 
 def marked_leaves(state: Any) -> tuple[ShardedLeaf, ...]:
+    """Return the leaves that the marks in a state describe, in order of their numbers."""
     leaves = dict[int, ShardedLeaf]()
     replace_marks(state, leaves.__setitem__)
     return tuple(leaves[number] for number in sorted(leaves))
@@ -297,7 +298,7 @@ def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
 
 
 def unpack(value: Any, tensors: list[torch.Tensor]) -> Any:
-    """The inverse of `pack`; removes tensors from the start of the list."""
+    """Rebuild a value from the result of `pack`; its tensors are removed from the start of the list."""
     return from_storable(_unpack(value, lambda *_: tensors.pop(0)))
 
 
@@ -319,7 +320,7 @@ def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
 
 
 def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], list[Any]]]:
-    """The path and the description of each tensor of a packed value, in the order of `pack`."""
+    """Yield the path and the description of each tensor of a packed value, in the order of `pack`."""
     kind, body, *more = skeleton
     if kind == "tensor":
         yield path, [body, *more]
@@ -334,7 +335,10 @@ def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tup
 def _buffers_for(
     skeleton: Any, reusable: Mapping[str, torch.Tensor] = {}, device: torch.device = CPU
 ) -> list[tuple[torch.Tensor, bool]]:
-    """Memory for the tensors of a packed value, and whether they were on a device; for these it is on `device`."""
+    """Return a buffer for each tensor of a packed value, and whether that tensor was on a device.
+
+    The buffers for such tensors are on `device`. Matching tensors in `reusable` serve as buffers.
+    """
     buffers = list[tuple[torch.Tensor, bool]]()
     for place in _tensors_in(skeleton):
         _, (kind, shape, stride, was_on_device) = place
@@ -348,7 +352,7 @@ def _buffers_for(
 
 
 def _reusable_tensors(value: Any) -> dict[str, torch.Tensor]:
-    """By path and description, the large tensors on the host that have their memory to themselves."""
+    """Return a value's large host tensors that share their memory with no other, by path and description."""
     tensors = list[torch.Tensor]()
     places = [*_tensors_in(pack(value, tensors))]
     num_users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors if type(tensor) is torch.Tensor)
@@ -361,7 +365,7 @@ def _reusable_tensors(value: Any) -> dict[str, torch.Tensor]:
 
 
 def _memory(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements of a tensor without gaps, in the order in which they lie in memory."""
+    """Return a flat view of a dense tensor, with the elements in the order in which they lie in memory."""
     return tensor.as_strided((tensor.numel(),), (1,))
 
 
@@ -373,7 +377,7 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
 
 
 def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> Any:
-    """As `broadcast`, to some members; only these and `source` call this.
+    """Send the value of member `source` to some members, as `broadcast` does; only these and `source` call this.
 
     A receiver may pass an outdated value. Its large tensors are overwritten by those at the same place of the new one.
     """
@@ -389,7 +393,7 @@ def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> 
 
 
 def all_gather(group: Group, value: Any, device: torch.device = CPU) -> list[Any]:
-    """The values of all members, in order of rank; tensors on a device there come to `device`. Raises PeerLost."""
+    """Return the values of all members by rank; tensors on a device there come to `device`. Raises PeerLost."""
     tensors = list[torch.Tensor]()
     return gather_packed(group, reports.exchange(group, pack(value, tensors)).rows, tensors, device)
 
@@ -401,7 +405,10 @@ def gather_packed(
     device: torch.device,
     on_device: GatherBytes | None = None,
 ) -> list[Any]:
-    """The rest of `all_gather`, once all have the skeletons. With `on_device`, a device's tensors stay off the host."""
+    """Gather the tensors of packed values whose skeletons all members have, and return the values by rank.
+
+    This is the second half of `all_gather`. With `on_device`, a device's tensors stay off the host.
+    """
     buffers = [_buffers_for(skeleton, device=device if on_device else CPU) for skeleton in skeletons]
     targets = [[buffer for buffer, _ in of_member] for of_member in buffers]
     staged = [tensor for tensor in tensors if tensor.is_cpu or on_device is None]
@@ -445,7 +452,10 @@ def _transfer(
     pass_on: Callable[[torch.Tensor], None],
     outdated: Any = None,
 ) -> Any:
-    """`pass_on` fills a tensor of each receiver with that of the source."""
+    """Send a value from `source` to the receivers, first its skeleton and then its tensors, and return it.
+
+    `pass_on` fills a tensor of each receiver with that of the source.
+    """
     tensors = list[torch.Tensor]()
     buffers = list[tuple[torch.Tensor, bool]]()
     size = torch.zeros(1, dtype=torch.int64)
@@ -475,7 +485,7 @@ def _transfer(
 
 
 def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    """The bytes of tensors, where small ones travel together."""
+    """Yield the bytes of tensors grouped into messages, in which small tensors travel together."""
     message = list[torch.Tensor]()
     size = 0
     for tensor in tensors:
@@ -505,7 +515,10 @@ def as_text(value: Any, length_max: int) -> str | None:
 
 
 def as_text_or_shapes(value: Any, length_max: int) -> str | None:
-    """As `as_text`; of a longer value, `from_text` gives zeros in the place of its tensors and arrays."""
+    """Encode a value as `as_text` does; if it is too long, leave out the contents of its tensors and arrays.
+
+    `from_text` then gives zeros in their place.
+    """
     if (text := as_text(value, length_max)) is not None or not is_storable(value):
         return text
     text = json.dumps([pack(value, []), None])
@@ -513,7 +526,7 @@ def as_text_or_shapes(value: Any, length_max: int) -> str | None:
 
 
 def from_text(text: str, device: torch.device = CPU) -> Any:
-    """Tensors that were on a device come to this one."""
+    """Decode a value from the result of `as_text`. Tensors that were on a device come to `device`."""
     skeleton, data = json.loads(text)
     buffers = _buffers_for(skeleton)
     for number, (buffer, _) in enumerate(buffers):
@@ -523,14 +536,16 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
 
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
-    """A copy of a state, which later changes of the state don't affect; `copy_of` copies a tensor."""
+    """Return a copy of a state that later changes of the state don't affect; `copy_of` copies a tensor."""
     return replace_tensors(
         value, lambda tensors: [copy_of(tensor.detach() if tensor.requires_grad else tensor) for tensor in tensors]
     )
 
 
 def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
-    """A deep copy with the results of a function in place of its tensors, which it gets in order, many at a time.
+    """Return a deep copy of a state with the results of `replace` in place of its tensors.
+
+    `replace` gets them in order, many at a time.
 
     This runs in every step of a sharded job while its device waits, so Python does nothing for each tensor of a table.
     """
@@ -560,7 +575,10 @@ def _replace_in_all(values: list[Any], replace: ReplaceAll) -> list[Any]:
 
 
 def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAll, if_false: ReplaceAll) -> list[Any]:
-    """The results of two functions, in the order of the values; each is called at most once, with all of its own."""
+    """Map each value by `if_true` or `if_false`, as its condition says, and return the results in order.
+
+    Each function is called at most once, with a list of all its values.
+    """
     choices = [*conditions]
     parts = [*compress(values, map(not_, choices))], [*compress(values, choices)]
     results = [iter(function(part) if part else ()) for function, part in zip((if_false, if_true), parts, strict=True)]
@@ -568,7 +586,7 @@ def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAl
 
 
 def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Single numbers, as the step counts of an optimizer, take one launch."""
+    """Return clones of the tensors. All single numbers, such as an optimizer's step counts, take one launch."""
     are_numbers = [
         kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
     ]
@@ -579,5 +597,5 @@ def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor in host memory: itself, or a copy of one on a device."""
+    """Return the tensor in host memory: itself, or a copy if it is on a device."""
     return tensor.cpu()

@@ -16,7 +16,7 @@ CHUNK_BYTES = 1 << 24
 
 
 def report_damage(folder: Path) -> str:
-    """What is wrong with a checkpoint, of which the user is told; empty if nothing is. Reads all of it."""
+    """Read all of a checkpoint, and return what is wrong with it, with a warning to the user; empty if nothing is."""
     is_ours = folders.is_remote(folder) or (folder / folders.MANIFEST_FILE).exists()
     damage = _damage_of(folder) if is_ours else _damage_of_deepspeed(folder)
     if damage:
@@ -60,7 +60,7 @@ def _damage_of_deepspeed(folder: Path) -> str:
 
 
 def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
-    """Start and length of the stored pieces of tensors; raises ValueError unless they cover each tensor."""
+    """Return by file the start and length of the stored pieces; raises ValueError unless they cover each tensor."""
     from elaswave.state.checkpoint.tensors import reader_of, why_incomplete  # takes a second
 
     metadata = reader_of(folder).read_metadata()
@@ -85,7 +85,10 @@ def _check_pieces(path: Path, spans: Iterable[tuple[int, int]]) -> None:
 
 
 def _check_archive(file: IO[bytes]) -> None:
-    """Whatever `torch.save` writes is a zip archive with a checksum for every tensor, which `torch.load` ignores."""
+    """Verify the checksums of what `torch.save` has written, and raise if one is wrong.
+
+    That is a zip archive with a checksum for every tensor, which `torch.load` ignores.
+    """
     with zipfile.ZipFile(file) as archive:
         for entry in archive.infolist():
             if entry.CRC:  # a script may have told torch to compute none

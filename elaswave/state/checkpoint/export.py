@@ -46,7 +46,7 @@ class CommonState:
 
 
 def unfinished_path(parent: Path, step: int) -> Path:
-    """Another one with each call, so that no file of an earlier attempt is in it.
+    """Return the folder to write a checkpoint in; each call gives another, with no file of an earlier attempt.
 
     Where folders can't be renamed, this is the checkpoint's place for good. Its last file makes it complete.
     """
@@ -164,12 +164,18 @@ def kinds_of(folder: Path, name: str) -> list[str]:
 
 
 def model_states(folder: Path) -> dict[str, Any]:
-    """State of the model and the run; it is unpickled, as DeepSpeed does: load only checkpoints that you trust."""
+    """Load the state of the model and the run.
+
+    It is unpickled, as DeepSpeed does: load only checkpoints that you trust.
+    """
     return torch.load(folder / MODEL_FILE, map_location="cpu", weights_only=False, mmap=True)
 
 
 def settings_of(folder: Path) -> list[dict[str, Any]]:
-    """Settings of the optimizer's parameter groups, such as the learning rate; unpickled like `model_states`."""
+    """Return the settings of the optimizer's parameter groups, such as the learning rate.
+
+    They are unpickled like `model_states`.
+    """
     groups = torch.load(folder / OPTIMIZER_FILE, map_location="cpu", weights_only=False)["param_groups"]
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]
 
@@ -183,7 +189,7 @@ def _kind_and_name(key: str) -> tuple[str, str]:
 
 
 def _is_complete(folder: Path) -> bool:
-    """Whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
+    """Return whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
     if not (folder / MODEL_FILE).is_file() or not (folder / OPTIMIZER_FILE).is_file():
         return False
     parameters = list(_files_by_parameter(folder))
@@ -234,7 +240,7 @@ def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Man
 
 
 def read_parameters(folder: Path, state: Sequence[str] = ()) -> dict[str, torch.Tensor]:
-    """What `export` writes, by name."""
+    """Return the tensors that `export` writes, by name: the parameters, and these kinds of optimizer `state`."""
     wanted = list[Piece]()
     named = dict[str, torch.Tensor]()
     for name, shape in folders.read_manifest(folder).shapes.items():

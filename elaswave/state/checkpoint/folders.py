@@ -99,7 +99,7 @@ class Manifest:
 
 
 class UnseenPart(Exception):
-    """This worker doesn't see the files of a part, or not yet."""
+    """Raised if this worker doesn't see the files of a checkpoint's part, or not yet."""
 
     def __init__(self, index: int, folder: Path) -> None:
         super().__init__(index, folder)
@@ -135,7 +135,10 @@ _MANIFEST_VALIDATOR = TypeAdapter(Manifest)
 
 
 def read_manifest(folder: Path) -> Manifest:
-    """The manifest of a complete checkpoint. Raises ConfigError: it is missing, not readable, or of another format."""
+    """Return the manifest of a complete checkpoint.
+
+    Raises ConfigError if it is missing, not readable, or of another format.
+    """
     path = folder / MANIFEST_FILE
     try:
         if path.stat().st_size > MANIFEST_BYTES_MAX:
@@ -160,7 +163,7 @@ def read_manifest(folder: Path) -> Manifest:
 
 
 def run_of(folder: Path) -> str | None:
-    """Name of the run that wrote a checkpoint; empty if it doesn't say, None if it can't be read."""
+    """Return the name of the run that wrote a checkpoint; empty if it doesn't say, None if it can't be read."""
     try:
         with remote.accessing(folder):
             return _run_in((folder / MANIFEST_FILE).read_bytes())
@@ -214,7 +217,10 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
 
 
 def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> Path:
-    """A file or folder by name; for a URL the result has the methods of a Path. `key`: of the setting, for errors."""
+    """Return the path of a file or folder; for a URL, an object with the methods of a Path.
+
+    `key`: the name of the setting, for errors.
+    """
     text = os.fspath(name) if isinstance(name, str | os.PathLike) else str(name)
     if "://" not in text:
         return Path(text)
@@ -288,12 +294,12 @@ def _replaced_by(final: Path) -> list[Path]:
 
 
 def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
-    """Complete checkpoints, oldest first; if a run is named, only those that it has written."""
+    """Return the complete checkpoints in a folder, oldest first; if a run is named, only those that it has written."""
     return [path for path, writer in _runs_by_checkpoint(parent)[0].items() if run in (None, writer)]
 
 
 def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
-    """`run_of` each complete checkpoint, oldest first; and those that lack their last file."""
+    """Return `run_of` each complete checkpoint, oldest first; and the checkpoints that lack their manifest."""
     if is_remote(parent):
         manifests = remote.read_in_each(parent, _COMPLETE, MANIFEST_FILE)
         runs = {path: _run_in(manifest) for path, manifest in manifests.items() if manifest is not None}
@@ -310,12 +316,15 @@ def newest_of_run(parent: Path, run: str) -> Path | None:
 
 
 def of_training(parent: Path, number: int) -> Path:
-    """Where a script with several trainings keeps the checkpoints of one, from 0: in a subfolder, but for the first."""
+    """Return the folder for the checkpoints of a script's training with this number, from 0.
+
+    The first training uses `parent` itself, and each later one a subfolder.
+    """
     return parent / f"training-{number + 1}" if number else parent
 
 
 def _list_of_training(parent: Path, number: int) -> list[Path]:
-    """The checkpoints of a training, oldest first; none if the training before it was repeated since."""
+    """Return the checkpoints of a training, oldest first; none if the training before it was repeated since."""
     checkpoints = list_checkpoints(of_training(parent, number))
     if not number:
         return checkpoints
@@ -336,7 +345,10 @@ def unchecked(_folder: Path) -> str:
 def _newest_whole(
     newest_first: Iterable[Path], damage: DamageCheck, is_complete: Callable[[Path], bool] = lambda _: True
 ) -> Path | None:
-    """None if there are no checkpoints. Raises ConfigError if all are damaged: a job never starts over in silence."""
+    """Return the newest complete checkpoint that isn't damaged; None if there are no checkpoints.
+
+    Raises ConfigError if all are damaged: a job never starts over in silence.
+    """
     damaged: list[tuple[Path, str]] = []
     for folder in newest_first:
         if why := damage(folder):
@@ -353,7 +365,10 @@ def _newest_whole(
 
 
 def _run_order(run: str | None) -> tuple[str, int, str]:
-    """Sorts names of runs by their start; other names come first. A damaged checkpoint comes last, to be noticed."""
+    """Return a key that sorts names of runs by their start.
+
+    Other names come first. A damaged checkpoint comes last, to be noticed.
+    """
     if run is None:
         return "~", 0, ""
     match = RUN_NAME.fullmatch(run)
@@ -361,7 +376,9 @@ def _run_order(run: str | None) -> tuple[str, int, str]:
 
 
 def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unchecked) -> Path:
-    """The newest whole checkpoint that a setting refers to, by its real path, as links such as `latest` change.
+    """Return the newest undamaged checkpoint that a setting refers to.
+
+    It is given by its real path, as links such as `latest` change.
 
     `path` is that of a checkpoint, of a folder of checkpoints, or of a run. If it leads to the present run, as `latest`
     does by then, the run before it is meant.
@@ -397,7 +414,10 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
 
 
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
-    """Folders of earlier runs in the same parent folder, the newest first; perhaps only those with the same name."""
+    """Return the folders of earlier runs in the same parent folder, newest first.
+
+    With `same_name`, return only those of runs with the same name.
+    """
     this_run = RUN_NAME.fullmatch(run_folder.name)
     if this_run is None or not run_folder.parent.is_dir():
         return []
@@ -418,7 +438,7 @@ def find_resumable(
     number: int = 0,
     damage: DamageCheck = unchecked,
 ) -> Path | None:
-    """The checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
+    """Return the checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
 
     It is the newest whole one in `checkpoint.folder`. Without that setting, it is the newest whole one of the earlier
     runs in the same parent folder with the same name and the same training. `differs` says what shows that a checkpoint
@@ -440,7 +460,10 @@ def find_resumable(
 
 
 def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
-    """The checkpoints of the runs with this name and training, newest first; also those that don't tell theirs."""
+    """Yield the checkpoints of the earlier runs with this name and training, newest first.
+
+    Checkpoints that don't tell their training are included.
+    """
     for run in runs_before(run_folder, same_name=True):
         for folder in reversed(list_checkpoints(run / SUBFOLDER)):
             if run_of(folder) is not None and not _is_same_training(folder, config, differs):
@@ -460,7 +483,7 @@ def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest]
 def newest_by_pointer(
     path: str | Path, latest: str, is_complete: Callable[[Path], bool], damage: DamageCheck = unchecked
 ) -> Path | None:
-    """The newest complete checkpoint of a format that has a file, `latest`, with the name of the newest.
+    """Return the newest complete checkpoint of a format in which the file `latest` names the newest one.
 
     The named one is tried first, but may be incomplete: its writer may have been killed. `damage` is asked about that
     one and about those that look whole.
@@ -483,7 +506,7 @@ def newest_by_pointer(
 
 
 def is_whole_archive(file: Path) -> bool:
-    """Whether a file that `torch.save` has written is complete: it ends with the directory of a zip archive."""
+    """Return whether a file that `torch.save` has written is complete: it ends with the directory of a zip archive."""
     if not file.is_file():
         return False
     with file.open("rb") as opened:
@@ -509,7 +532,7 @@ def remove_replaced(final: Path) -> None:
 
 
 def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
-    """Whether a checkpoint is one of `count` that stay at doubling distances: 2 to 3 intervals old, 4 to 7..."""
+    """Return whether a checkpoint is one of `count` that stay at doubling distances: 2 to 3 intervals old, 4 to 7..."""
     number, rest = divmod(step, every_steps)
     level = min(number & -number, 1 << count)  # the largest power of two that divides its number
     return not rest and count > 0 and newest // every_steps - number < 2 * level
@@ -580,7 +603,10 @@ def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None
 
 
 def write_new_file(path: Path, content: Callable[[IO[bytes]], object]) -> None:
-    """For a file that counts only once a later one is there. A mounted bucket would copy it to rename it."""
+    """Write a file under its final name; use this for a file that counts only once a later one is there.
+
+    A mounted bucket would copy the file to rename it.
+    """
     if is_remote(path):
         remote.write(path, content)
         return

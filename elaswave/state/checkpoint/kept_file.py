@@ -42,7 +42,10 @@ def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
 
 
 def _is_interrupted_upload(final: Path) -> bool:
-    """In a store that has folders, a writer may be killed when it has only made this one."""
+    """Return whether a folder is what an interrupted upload of a checkpoint has left.
+
+    It may be empty: in a store that has folders, a writer may be killed when it has only made the folder.
+    """
     if storage.renames(final.parent):
         return False
     names = remote.names_in(final)
@@ -51,16 +54,17 @@ def _is_interrupted_upload(final: Path) -> bool:
 
 
 def save(path: Path, value: Any) -> None:
-    """As `torch.save`; the file appears complete or not at all."""
+    """Save a value as `torch.save` does, to a file that appears complete or not at all."""
     if not folders.is_remote(path):
         path.parent.mkdir(parents=True, exist_ok=True)
     folders.write_file(path, partial(torch.save, value))
 
 
 def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
-    """Raises a ConfigError if it can't be read, or is of another kind of training.
+    """Read the state of a training loop from a checkpoint.
 
-    With `fills_marks`, sharded tensors are read whole.
+    Raises a ConfigError if it can't be read, or is of another kind of training. With `fills_marks`, sharded tensors
+    are read unsharded, and take the place of their marks.
     """
     is_sharded = folders.read_manifest(folder).num_parts > 0
     state = _load(folder, "cpu", states.from_storable)
@@ -73,7 +77,7 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
 
 
 def loop_index_of(folder: Path) -> int:
-    """Which of the script's loops has written a checkpoint; its tensors aren't loaded."""
+    """Return which of the script's loops has written a checkpoint; its tensors aren't loaded."""
     folders.read_manifest(folder)  # raises for another format
     return _load(folder, "meta", lambda stored: stored["loop"])
 
@@ -93,7 +97,10 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
 def _read_whole_tensor(
     folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: states.ShardedLeaf
 ) -> torch.Tensor:
-    """`firsts`: for each tensor, the number under which its first partner's part is stored."""
+    """Read a sharded tensor of a checkpoint as one unsharded tensor.
+
+    `firsts`: for each tensor, the number under which its first partner's part is stored.
+    """
     from elaswave.state.checkpoint.tensors import pieces, read_into  # takes a second
     from elaswave.state.zero.schema import MASTER
 
@@ -107,7 +114,10 @@ def _read_whole_tensor(
 
 
 def weights_in(folder: Path) -> dict[str, torch.Tensor]:
-    """Weights and buffers of the kept modules, named as in their `state_dict()`; with several, behind their number."""
+    """Return the weights and buffers of a checkpoint's kept modules, named as in their `state_dict()`.
+
+    With several modules, each name begins with the module's number.
+    """
     states_left = iter(read(folder)["kept"])
     shapes = folders.read_manifest(folder).shapes
     module_states = list[Mapping[str, Any]]()

@@ -54,7 +54,7 @@ class Token(NamedTuple):
 
 
 class Record(BaseModel, frozen=True):
-    """What a job's file says; the defaults stand for one that is torn."""
+    """The content of a job's lease file; the defaults stand for a file that is torn."""
 
     run: str = "unknown"
     host: str = "unknown"
@@ -67,7 +67,10 @@ class Record(BaseModel, frozen=True):
         return f"run {self.run!r} on host {self.host!r}"
 
     def has_ended(self) -> bool:
-        """A process is in one job at a time, so a job whose only live worker is this very process has ended, too."""
+        """Return whether the job has released its lease, or all of its workers are known to be dead.
+
+        A process is in one job at a time, so a job whose only live worker is this very process has ended, too.
+        """
         if self.is_released:
             return True
         if not self.workers or self.pid_namespace != processes.pid_namespace():
@@ -134,6 +137,7 @@ class Lease:
                 self._records.rmdir()
 
     def _acquire(self) -> None:
+        """Take the lease once its owner has ended or it has expired; set `refusal` if the owner shows that it lives."""
         watched: tuple[Token, Record] | None = None
         expiry = Deadline(self.timing.expiry_s)
         while True:
@@ -174,7 +178,7 @@ class Lease:
         return sorted(Token(int(match[1]), match[2]) for match in matches if match)
 
     def _read(self, token: Token) -> Record | None:
-        """None if it has been removed."""
+        """Return the record of a token; None if its file has been removed."""
         try:
             content = remote.read_start(self._records / str(token), RECORD_BYTES)
         except FileNotFoundError:
@@ -218,7 +222,7 @@ held: list[Lease] = []
 
 
 def confirm(path: Path) -> None:
-    """Raises NotOwner if the path is in a folder that this job has lost, and OSError if that can't be told."""
+    """Raise NotOwner if the path is in a folder that this job has lost, and OSError if that can't be told."""
     for lease in tuple(held):
         if f"{path.absolute()}/".startswith(f"{str(lease.folder).rstrip('/')}/"):
             lease.confirm()

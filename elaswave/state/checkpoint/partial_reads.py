@@ -18,7 +18,7 @@ NEEDLESS_BYTES_MAX = 1 << 16  # of a piece that is read whole, which takes fewer
 
 
 class _Window(io.RawIOBase):
-    """Some bytes of a file, as a file."""
+    """A range of bytes of a file, which can be read as a file of its own."""
 
     def __init__(self, file: io.BufferedIOBase, start: int, length: int) -> None:
         self._file = file
@@ -35,7 +35,10 @@ class _Window(io.RawIOBase):
 
 
 def open_for_pieces(path: Any) -> io.BufferedIOBase:
-    """A store would otherwise read megabytes ahead, which other workers need and this one doesn't."""
+    """Open a file to read pieces from it, in a store without reading ahead.
+
+    A store would otherwise read megabytes ahead, which other workers need and this one doesn't.
+    """
     return path.fs.open(path.path, "rb", cache_type="none") if is_remote(path) else path.open("rb")
 
 

@@ -30,7 +30,10 @@ def is_remote(place: Path) -> bool:
 
 @contextmanager
 def accessing(place: Path, verb: str = "read") -> Iterator[None]:
-    """Each store's package has errors of its own; only FileNotFoundError is common to all."""
+    """Turn errors in this context into StoreError, except FileNotFoundError.
+
+    Each store's package has errors of its own; only FileNotFoundError is common to all.
+    """
     try:
         yield
     except (FileNotFoundError, StoreError):
@@ -78,7 +81,7 @@ def write_bytes(target: Any, content: bytes) -> None:
 
 
 def copy(source: Any, target: Any) -> None:
-    """Within one store, and by the store itself if it can."""
+    """Copy a file within one store; the store itself does that if it can."""
 
     def copy_file() -> None:
         if is_remote(target):
@@ -104,7 +107,10 @@ def move(source: Any, target: Any) -> None:
 
 
 def _in_folder(target: Any, create: Callable[[], Result]) -> Result:
-    """Makes the folder only if it is missed: for S3 that means a bucket, which rights to a prefix don't allow."""
+    """Call `create`; if the target's folder is missing, make it and call `create` again.
+
+    The folder isn't made beforehand: for S3 that means a bucket, which rights to a prefix don't allow.
+    """
     try:
         return create()
     except FileNotFoundError:
@@ -131,7 +137,7 @@ def delete_folder(folder: Any) -> None:
 
 
 def files_below(folder: Any) -> list[str]:
-    """Their paths from this folder on."""
+    """Return the paths of all files in a folder and its subfolders, relative to that folder."""
     with accessing(folder):
         if is_remote(folder):
             return [path.removeprefix(folder.path).lstrip("/") for path in folder.fs.find(folder.path)]
@@ -139,7 +145,7 @@ def files_below(folder: Any) -> list[str]:
 
 
 def read_start(file: Any, num_bytes: int) -> bytes:
-    """At most so many bytes of a remote or local file, in one request, as the file may be replaced meanwhile."""
+    """Read at most so many bytes of a remote or local file, in one request, as the file may be replaced meanwhile."""
     with accessing(file):
         if is_remote(file):
             return file.fs.cat_file(file.path, start=0, end=num_bytes)
@@ -148,7 +154,7 @@ def read_start(file: Any, num_bytes: int) -> bytes:
 
 
 def names_in(folder: Any) -> list[str]:
-    """The entries of a remote or local folder; none if it is missing."""
+    """Return the names of the entries of a remote or local folder; none if it is missing."""
     with accessing(folder):
         try:
             paths = folder.fs.ls(folder.path, detail=False) if is_remote(folder) else os.listdir(folder)
@@ -158,7 +164,10 @@ def names_in(folder: Any) -> list[str]:
 
 
 def read_in_each(parent: Path, folder_name: re.Pattern[str], file_name: str) -> dict[Path, bytes | None]:
-    """A small file of each subfolder with such a name; None where it is missing. They are requested concurrently."""
+    """Read a small file from each subfolder whose name matches; the content is None where the file is missing.
+
+    The files are requested concurrently.
+    """
     remote: Any = parent
     with accessing(parent):
         folders = [remote / name for name in names_in(parent) if folder_name.fullmatch(name)]

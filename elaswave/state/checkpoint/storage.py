@@ -1,4 +1,4 @@
-"""What the storage of a folder can do, found by trying. Mounted buckets lack much of what disks have."""
+"""Finds out by trying what the storage of a folder can do. Mounted buckets lack much of what disks have."""
 
 import errno
 import os
@@ -25,7 +25,7 @@ POLL_S = 0.25
 
 
 class Abilities(NamedTuple):
-    """Of one node in one folder.
+    """The file operations that one node can do in one folder.
 
     Attributes:
         problem: why it can't write there; empty if it can.
@@ -41,7 +41,7 @@ class Abilities(NamedTuple):
 
 
 class UnseenFile(FileNotFoundError):
-    """Another worker has written it, but it is not there for this one, or not whole yet."""
+    """Raised if a file that another worker has written is not there for this worker, or not whole yet."""
 
 
 def trial_name() -> str:
@@ -49,7 +49,10 @@ def trial_name() -> str:
 
 
 def try_folder(folder: Path) -> Abilities:
-    """Leaves nothing behind that it can delete. A folder that is missing is not made."""
+    """Find out by trying what this node can do in a folder.
+
+    This leaves nothing behind that it can delete. A folder that is missing is not made.
+    """
     try:
         return _try_store(folder) if remote.is_remote(folder) else _try_mount(nearest_existing(folder))
     except OSError as error:
@@ -98,7 +101,7 @@ def nearest_existing(folder: Path) -> Path:
 
 
 def renames(folder: Path) -> bool:
-    """Whether folders in this one can be renamed; raises OSError if nothing can be written there."""
+    """Return whether folders in this one can be renamed; raises OSError if nothing can be written there."""
     if remote.is_remote(folder):
         return False
     return (_renames if is_sealed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
@@ -117,7 +120,7 @@ _remembered_renames = lru_cache(maxsize=64)(_renames)
 
 
 def rename_folder(source: Path, target: Path) -> bool:
-    """False if the file system can't."""
+    """Rename a folder, and return false if the file system can't."""
     if mount_kind(source) in IMITATE_RENAMES:
         return False
     try:
@@ -129,7 +132,10 @@ def rename_folder(source: Path, target: Path) -> bool:
 
 
 def are_on_one_mount(first: Path, second: Path) -> bool:
-    """Whether a rename can lead from one folder to another. Two mounts of one disk have the same device number."""
+    """Return whether two folders are on one mount, so that a rename can lead from one to the other.
+
+    Device numbers don't tell that: two mounts of one disk have the same.
+    """
     name = trial_name()
     try:
         os.rename(first / name, second / name)  # the kernel compares the mounts before it looks for the file
@@ -139,12 +145,12 @@ def are_on_one_mount(first: Path, second: Path) -> bool:
 
 
 def is_fuse(folder: Path) -> bool:
-    """Whether a program provides the file system, as for mounted buckets. Such programs cache for up to a minute."""
+    """Return whether a folder is on a FUSE file system, such as a mounted bucket. These cache for up to a minute."""
     return mount_kind(folder).startswith("fuse")
 
 
 def mount_kind(folder: Path) -> str:
-    """As the kernel names it; empty if it doesn't tell."""
+    """Return the type of a folder's file system, as the kernel names it; empty if the kernel doesn't tell."""
     path = Path(os.path.realpath(folder))
     with suppress(OSError):
         rows = (line.split() for line in os.fsdecode(MOUNTS.read_bytes()).splitlines())
@@ -154,7 +160,7 @@ def mount_kind(folder: Path) -> str:
 
 
 def check_files(folder: Path, sizes: Mapping[str, int]) -> None:
-    """Raises UnseenFile unless these files have at least these sizes."""
+    """Raise UnseenFile unless these files have at least these sizes."""
     for name, size in sizes.items():
         with suppress(FileNotFoundError), remote.accessing(folder):
             if (folder / name).stat().st_size >= size:
@@ -163,7 +169,7 @@ def check_files(folder: Path, sizes: Mapping[str, int]) -> None:
 
 
 def await_files(folder: Path, sizes: Mapping[str, int]) -> None:
-    """Other workers have said that they have written them. Raises UnseenFile."""
+    """Wait until files that other workers have written are visible here; raise UnseenFile after `VISIBLE_S`."""
     deadline = Deadline(VISIBLE_S)
     while not deadline.passed():
         with suppress(UnseenFile):

@@ -53,7 +53,10 @@ class Piece:
 
 
 def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str, torch.Tensor]) -> Iterator[Piece]:
-    """The parts of stored tensors that a shard has; `ranges` are global and ascending, `tensors` flat, by kind."""
+    """Yield the pieces of stored tensors that a shard has.
+
+    `ranges` are global and ascending; `tensors` are flat, by kind.
+    """
     local = 0
     for first, last in ranges:
         for name, start, stop in spans:
@@ -69,7 +72,7 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
 
 
 def buffer_pieces(buffers: Mapping[str, torch.Tensor]) -> list[Piece]:
-    """Buffers by name, each as one piece; a buffer that is not contiguous is copied."""
+    """Return one piece for each named buffer; a buffer that is not contiguous is copied."""
     return [
         Piece(key=f"buffer.{name}", size=buffer.numel(), offset=0, tensor=buffer.detach().reshape(-1))
         for name, buffer in buffers.items()
@@ -129,7 +132,7 @@ def part_file(part: int) -> str:
 
 
 def read_part(folder: Path, part: int) -> list[StoredPiece]:
-    """The listing of a part; raises UnseenPart unless its pieces are there, too."""
+    """Return the listing of a part; raises UnseenPart unless its pieces are there, too."""
     try:
         with remote.accessing(folder):
             listing = (folder / part_file(part)).read_bytes()
@@ -141,7 +144,7 @@ def read_part(folder: Path, part: int) -> list[StoredPiece]:
 
 
 def metadata_of(rows: Sequence[StoredPiece]) -> Metadata:
-    """Of the pieces of all parts; raises ValueError if they don't fit together."""
+    """Return torch's metadata for the pieces of all parts; raises ValueError if they don't fit together."""
     tensors: dict[str, Any] = {}
     places = {}
     for row in rows:
@@ -155,13 +158,17 @@ def metadata_of(rows: Sequence[StoredPiece]) -> Metadata:
 
 
 def write_metadata(folder: Path, metadata: Metadata) -> None:
-    """torch's writer renames the file, so `folder` must allow that."""
+    """Write torch's `.metadata` file. torch's writer renames it, so `folder` must allow that."""
     results = [WriteResult(index, place.length, place) for index, place in metadata.storage_data.items()]
     FileSystemWriter(folder).finish(metadata, [results])
 
 
 def why_incomplete(metadata: Metadata, spans: Sequence[Span] = ()) -> str:
-    """Empty if every element of every tensor is in exactly one piece, and these parameters are among the tensors."""
+    """Return why the stored tensors are incomplete, or an empty string.
+
+    They are complete if every element of every tensor is in exactly one piece, and the parameters of `spans` are among
+    them.
+    """
     stored = metadata.state_dict_metadata
     for name, start, stop in spans:
         if start < stop and f"model.{name}" not in stored:
@@ -193,7 +200,7 @@ def reader_of(folder: Path) -> FileSystemReader:
 
 
 class PieceTable(TypedDict):
-    """Where the pieces of a checkpoint are. Unlike torch's metadata, it can be sent to other workers without pickle.
+    """The places of a checkpoint's pieces. Unlike torch's metadata, this can be sent to other workers without pickle.
 
     Attributes:
         tensors: by key, the type, the size, and a row for each piece: its first element, its number of elements, the
@@ -214,7 +221,10 @@ def _reading(folder: Path) -> Iterator[None]:
 
 
 def read_table(folder: Path) -> PieceTable:
-    """Raises ConfigError. `.metadata` is unpickled, as torch does: load only checkpoints that you trust."""
+    """Read where the pieces of a checkpoint are; raises ConfigError.
+
+    `.metadata` is unpickled, as torch does: load only checkpoints that you trust.
+    """
     files: dict[str, int] = {}
     tensors = {}
     with _reading(folder):
@@ -331,7 +341,10 @@ def _has_all_parts(part: CheckpointPart, folder: Path) -> bool:
 
 
 def _whole_metadata(part: CheckpointPart, folder: Path) -> Metadata:
-    """Raises UnseenPart, or ValueError if the parts don't make a checkpoint."""
+    """Return the metadata of the whole checkpoint, from the listings of all parts.
+
+    Raises UnseenPart, or ValueError if the parts don't make a checkpoint.
+    """
     metadata = metadata_of([row for number in range(part.manifest.num_parts) for row in read_part(folder, number)])
     try:
         storage.check_files(folder, dict.fromkeys(part.files, 1))
@@ -343,7 +356,10 @@ def _whole_metadata(part: CheckpointPart, folder: Path) -> Metadata:
 
 
 def _publish_by_rename(part: CheckpointPart, unfinished: Path, final: Path) -> bool:
-    """Raises UnseenPart also if another worker has taken the folder."""
+    """Complete a checkpoint with its metadata and manifest, and rename it to its final name.
+
+    Raises UnseenPart if a part is missing, and also if another worker has taken the folder.
+    """
     metadata = _whole_metadata(part, unfinished)
     taken = folders.unfinished_path(final.parent, part.manifest.step, folders.unique_name())
     try:  # of several workers that see all parts, one gets the folder
@@ -357,7 +373,10 @@ def _publish_by_rename(part: CheckpointPart, unfinished: Path, final: Path) -> b
 
 
 def _publish_in_place(part: CheckpointPart, data: Path, final: Path) -> bool:
-    """False if it is complete already. The tensors stay in the attempt's folder, to which `.metadata` refers."""
+    """Complete a checkpoint where folders can't be renamed; return false if it is complete already.
+
+    The tensors stay in the attempt's folder, to which `.metadata` refers.
+    """
     metadata = _whole_metadata(part, data)
     with folders.temporary_folder() as local:
         write_metadata(local, metadata)

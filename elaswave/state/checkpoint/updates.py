@@ -53,13 +53,13 @@ def _can_rename(source: Path, target: Path) -> bool:
 
 
 def is_unfinished(folder: Path) -> bool:
-    """Whether the writer of a new checkpoint was killed while it wrote in place."""
+    """Return whether the writer of a new checkpoint was killed while it wrote in place."""
     return (folder / WRITING_MARK).exists()
 
 
 @contextmanager
 def updating(folder: Path) -> Iterator[Path]:
-    """Yield an empty folder for the new files."""
+    """Yield an empty folder for the new files, and move them into `folder` when the context ends without an error."""
     _move_rest(folder)
     for abandoned in folder.glob(f"{UNFINISHED_PREFIX}*"):
         shutil.rmtree(abandoned, ignore_errors=True)
@@ -91,7 +91,10 @@ def publish(written: Path, folder: Path) -> None:
 
 
 def finish(folder: Path) -> None:
-    """Call this before reading; any number of workers may do so at once, also from the write sandbox."""
+    """Complete an interrupted update of a checkpoint; raise ConfigError if it was never written completely.
+
+    Call this before reading. Any number of workers may do so at once, also from the write sandbox.
+    """
     with seal.outside_of_sandbox() if seal.is_sealed() else nullcontext():
         _move_rest(folder)
     if is_unfinished(folder):
@@ -100,6 +103,7 @@ def finish(folder: Path) -> None:
 
 
 def _move_rest(folder: Path) -> None:
+    """Move the files of complete updates that are not in their places yet into the checkpoint's folder."""
     marked = (mark.parent for mark in folder.glob(f"{UNFINISHED_PREFIX}*/{COMPLETE_MARK}"))
     for update in filter(Path.is_dir, (folder / COMPLETE, *marked)):
         for parent, _, names in os.walk(update):

@@ -50,18 +50,21 @@ def _made_for(device: torch.device) -> str:
 
 
 def installed_for(device: torch.device) -> str:
-    """The name of the implementation for this device; empty if torch, the GPU or the environment has none."""
+    """Return the name of the implementation for this device; empty if torch, the GPU or the environment has none."""
     name = _made_for(device)
     return name if name and installed(PACKAGES[name]) else ""
 
 
 def missing_package(device: torch.device) -> str:
-    """That would give this device an implementation."""
+    """Return the package that would give this device an implementation; empty if it has one, or there is none."""
     return "" if installed_for(device) else PACKAGES.get(_made_for(device), "")
 
 
 def releases_for(device: torch.device) -> dict[str, str]:
-    """They decide bits, so all workers need the same."""
+    """Return the installed release of this device's implementation, by package.
+
+    It decides bits, so all workers need the same.
+    """
     name = installed_for(device)
     return {PACKAGES[name]: str(installed(PACKAGES[name]))} if name else {}
 
@@ -75,7 +78,7 @@ def _active_name() -> str | None:
 
 
 def activate(name: str, device: torch.device) -> str:
-    """Returns why that is not possible; empty if it is done."""
+    """Activate the named implementation, and return why that is not possible; empty if it has worked."""
     if name != installed_for(device):
         return "is not installed for this device"
     FAST_ATTENTION.check()
@@ -94,7 +97,7 @@ def deactivate() -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Kind:
-    """What selects a compiled variant of the kernels."""
+    """The properties of an attention call that select a compiled variant of the kernels."""
 
     dtype: torch.dtype
     head_size: int
@@ -109,7 +112,7 @@ class _Kind:
 
 
 class _Router:
-    """Is torch's handle of the implementation."""
+    """Routes each attention call to the fast kernels or to torch's own; it is torch's handle of the implementation."""
 
     def __init__(self, name: str, device_type: str) -> None:
         names = [*operations_with_kernel(device_type, lambda op: op in (FORWARD, BACKWARD) or op.startswith(INNER))]
@@ -141,7 +144,7 @@ class _Router:
         return self._verdicts[kind]
 
     def _passes_trial(self, kind: _Kind, device: torch.device) -> bool:
-        """Whether the fast kernels run, agree with torch's, and repeat their bits."""
+        """Return whether the fast kernels run, agree with torch's, and repeat their bits."""
         inputs = _trial_inputs(kind, device)
         try:
             expected = _forward_and_backward(self._plain, inputs)

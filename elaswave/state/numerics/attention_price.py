@@ -1,4 +1,4 @@
-"""What deterministic attention costs: the calls of a step are counted, and some are then timed with both kernels.
+"""Measures what deterministic attention costs: a step's calls are counted, and some are timed with both kernels.
 
 The times are only told. Counting changes no kernel, and the timed calls have made-up tensors of the same layout.
 """
@@ -49,7 +49,7 @@ class _Layout:
 
 @dataclass(slots=True, kw_only=True)
 class _Calls:
-    """Of one operation, with equal layouts and options."""
+    """The counted calls of one operation that have equal layouts and options."""
 
     arguments: Arguments  # a `_Layout` for each tensor of floats; others are small, and say where sequences begin
     backends: list[SDPBackend]  # that the script has allowed
@@ -58,7 +58,7 @@ class _Calls:
 
 
 class CallCounter:
-    """Counts from its creation until `stop`."""
+    """Counts the calls of attention kernels, from its creation until `stop`."""
 
     def __init__(self, device: torch.device, clock: Clock = SYSTEM) -> None:
         self._device = device
@@ -98,7 +98,7 @@ class CallCounter:
             calls.elements += sum(tensor.numel() for tensor in floats.values())
 
     def extra_seconds(self) -> float:
-        """How much longer the counted calls have taken than with the script's own kernels. Call `stop` before."""
+        """Estimate how much longer the counted calls took than with the script's own kernels. Call `stop` first."""
         extra_s = 0.0
         with torch.random.fork_rng([self._device], device_type=self._device.type), torch.enable_grad():
             for name, known in self._calls.items():
@@ -160,7 +160,10 @@ def _allowing(backends: list[SDPBackend]) -> Iterator[None]:
 
 
 def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
-    """The forward or the backward pass of `scaled_dot_product_attention`, for which torch chooses a kernel anew."""
+    """Return a function that runs the forward or the backward pass of `scaled_dot_product_attention`.
+
+    torch chooses a kernel anew for it.
+    """
     query, key, value = inputs = [arguments[part].detach().requires_grad_() for part in ("query", "key", "value")]
     options = {option: arguments[option] for option in ("dropout_p", "is_causal", "scale")}
     options |= {"attn_mask": arguments.get("attn_bias"), "enable_gqa": query.size(1) != key.size(1)}
@@ -176,7 +179,10 @@ def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
 
 
 def describe_price(extra_s: float, step_s: float, faster_package: str) -> str:
-    """Empty if it isn't worth a line. `faster_package`: has a faster deterministic kernel, and is not installed."""
+    """Return a message on what deterministic attention costs; empty if that isn't worth a line.
+
+    `faster_package`: one that has a faster deterministic kernel, and is not installed.
+    """
     if extra_s < SHARE_MIN * step_s or extra_s <= 0:
         return ""
     also = f"; or install {faster_package}, whose deterministic kernel new runs take" if faster_package else ""

@@ -39,6 +39,6 @@ class SumAudit:
         self._digests.add(TOTAL, ranges, {"": sums})
 
     def digests(self) -> SumDigests:
-        """Waits for a device once."""
+        """Return the digests of the parts and of the total. This waits for a device once."""
         results = self._digests.results()
         return SumDigests([results.get(receiver, 0) for receiver in range(self._num_workers)], results.get(TOTAL, 0))

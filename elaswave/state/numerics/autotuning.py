@@ -34,7 +34,10 @@ def _patch(module_name: str) -> None:
 
     @wraps(plain_prune_configs)
     def prune_configs(self: Any, *arguments: Any, **options: Any) -> Any:
-        """Triton calls this right before it times the configurations, or reads their times from the disk."""
+        """Turn off the timing and its cache in deterministic mode, and then prune as Triton does.
+
+        Triton calls this right before it times the configurations, or reads their times from the disk.
+        """
         if torch.are_deterministic_algorithms_enabled():
             self.do_bench = _run_without_timing
             self.cache_results = False
@@ -44,6 +47,6 @@ def _patch(module_name: str) -> None:
 
 
 def _run_without_timing(kernel_call: Callable[[], object], quantiles: Sequence[float]) -> list[float]:
-    """All configurations that run are equally fast, and of these Triton takes the first."""
+    """Run a kernel once and report a time of zero, so that Triton takes the first configuration that runs."""
     kernel_call()
     return [0.0] * len(quantiles)

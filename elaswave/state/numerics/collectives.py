@@ -1,4 +1,4 @@
-"""All that sums need of a group of workers, whatever carries the bytes."""
+"""The interface that gradient sums need from a group of workers, with any collective backend."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -30,7 +30,7 @@ class CollectiveGroup(Protocol):
 
 
 def share_of(rank: int, num_elements: int, workers: CollectiveGroup) -> Range:
-    """The elements that a worker reduces, unless a collective is given spans."""
+    """Return the range of elements that a rank reduces, unless a collective is given spans."""
     return num_elements * rank // workers.size, num_elements * (rank + 1) // workers.size
 
 
@@ -39,5 +39,5 @@ def equal_shares(num_elements: int, workers: CollectiveGroup) -> list[Range]:
 
 
 def can_overlap(workers: CollectiveGroup, device: torch.device) -> bool:
-    """Whether operations on tensors of this device may run on another stream or thread than the script's."""
+    """Return whether collectives on this device's tensors may run on another stream or thread than the script's."""
     return isinstance(workers, TorchGroup) and workers.device == device

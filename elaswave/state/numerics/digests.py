@@ -29,7 +29,7 @@ _MASK = (1 << 64) - 1
 
 
 def flat(tensor: torch.Tensor) -> torch.Tensor:
-    """The elements of a tensor in order of index, without gaps; of complex ones, the real and the imaginary parts."""
+    """Return a tensor's elements in order of index, flat and contiguous; complex ones as real and imaginary parts."""
     tensor = tensor.detach()
     if tensor.is_neg():  # as the imaginary part of a conjugate: its memory has the other sign
         tensor = tensor.resolve_neg()
@@ -39,7 +39,10 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor]) -> int:
-    """Digest of the elements in `ranges`, in [0, 2**64); element i of each flat tensor is their i-th element."""
+    """Return the digest of the elements in `ranges`, in [0, 2**64).
+
+    Element i of each flat tensor is the i-th element of the ranges.
+    """
     key = tuple(ranges)
     total = 0
     for name, tensor in tensors.items():
@@ -51,14 +54,14 @@ def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor
 
 
 def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
-    """Digest of whole tensors of real numbers, on any device; `read` waits for the device once."""
+    """Return the digest of whole tensors of real numbers, on any device; `read` waits for the device once."""
     digests = Digests(read)
     digests.add_whole(tensors)
     return digests.total
 
 
 class Piece(NamedTuple):
-    """What counts of a tensor, whose memory is read as elements of `dtype`.
+    """The part of a tensor that goes into a digest; the tensor's memory is read as elements of `dtype`.
 
     Attributes:
         key: of the digest to which it is added.
@@ -97,7 +100,10 @@ class _Launch(NamedTuple):
 
 @lru_cache(maxsize=512)
 def _launches_for(pieces: tuple[Piece, ...], device: torch.device) -> tuple[list[_Launch], list[int]]:
-    """One for each kind of elements; and the numbers of the pieces that no kernel converts on its way."""
+    """Return one kernel launch for each kind of elements, and the numbers of the pieces to convert beforehand.
+
+    These are the pieces that no kernel converts on its way.
+    """
     by_kind = defaultdict[tuple[torch.dtype, bool], list[int]](list)
     to_convert = list[int]()
     for number, piece in enumerate(pieces):
@@ -131,12 +137,15 @@ def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.d
 
 
 def have_own_memory(tensors: Iterable[torch.Tensor]) -> bool:
-    """Unlike subclasses that wrap other tensors, as quantized ones may."""
+    """Return whether all tensors have memory of their own.
+
+    Subclasses that wrap other tensors, as quantized ones may, have none.
+    """
     return all(kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__ for kind in {*map(type, tensors)})
 
 
 def _are_plain(tensors: Sequence[torch.Tensor]) -> bool:
-    """Whether their memory has their elements, in order."""
+    """Return whether the memory of each tensor has its elements, in order."""
     has_signs = any(map(torch.Tensor.is_conj, tensors)) or any(map(torch.Tensor.is_neg, tensors))
     return not has_signs and have_own_memory(tensors) and all(map(torch.Tensor.is_contiguous, tensors))
 
@@ -146,7 +155,7 @@ form_of: Callable[[torch.Tensor], Form] = attrgetter("shape", "dtype")
 
 
 def whole_piece(name: str, form: Form, *, as_float32: bool) -> Piece:
-    """All of a tensor, for the digest with the empty key."""
+    """Return the piece that covers all of a tensor, for the digest with the empty key."""
     shape, dtype = form
     return Piece("", name, dtype.to_real(), 0, shape.numel() * (1 + dtype.is_complex), as_float32=as_float32)
 
@@ -166,6 +175,7 @@ class Digests:
         self._arriving: tuple[torch.Tensor, torch.Event] | None = None
 
     def note(self, key: Hashable, value: int) -> None:
+        """Add a known value to the digest with this key."""
         self._totals[key] = (self._totals.get(key, 0) + value) & _MASK
 
     def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
@@ -199,7 +209,10 @@ class Digests:
         self.add_pieces(_whole_pieces(tuple(others), forms, as_float32), [*others.values()])
 
     def add_pieces(self, pieces: tuple[Piece, ...], tensors: Sequence[torch.Tensor]) -> None:
-        """A piece of each tensor. A device needs one launch for each dtype, and the host makes no views for it."""
+        """Add one piece of each tensor to the digest that the piece names.
+
+        A device needs one launch for each dtype, and the host makes no views for it.
+        """
         if any(map(attrgetter("is_cpu"), tensors)):
             pieces, tensors = self._add_on_host(pieces, tensors)
         if not _are_plain(tensors):
@@ -220,7 +233,7 @@ class Digests:
     def _add_on_host(
         self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]
     ) -> tuple[tuple[Piece, ...], list[torch.Tensor]]:
-        """Returns the others."""
+        """Digest the pieces of tensors on the host, and return the pieces and tensors that are on a device."""
         pairs = [*zip(pieces, tensors, strict=True)]
         for piece, tensor in pairs:
             if tensor.is_cpu:
@@ -230,7 +243,7 @@ class Digests:
         return tuple(piece for piece, _ in on_device), [tensor for _, tensor in on_device]
 
     def _add_copies(self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]) -> None:
-        """Of the tensors that aren't plain; the others still share their launches."""
+        """Digest the tensors that aren't plain by way of copies; the plain ones still share their launches."""
         are_plain = [_are_plain([tensor]) for tensor in tensors]
         self.add_pieces(tuple(compress(pieces, are_plain)), [*compress(tensors, are_plain)])
         for piece, tensor, is_plain in zip(pieces, tensors, are_plain, strict=True):
@@ -238,12 +251,15 @@ class Digests:
                 self._add_copy(piece, tensor)
 
     def _add_copy(self, piece: Piece, tensor: torch.Tensor) -> None:
-        """One at a time, as the copies of all may not fit into memory."""
+        """Digest a contiguous, converted copy of one piece.
+
+        Pieces are copied one at a time, as the copies of all may not fit into memory.
+        """
         elements = piece.elements_of(tensor)
         self._launch((piece._replace(dtype=elements.dtype, first=0, as_float32=False),), [elements])
 
     def pending_reads(self) -> list[PendingRead]:
-        """What `results` would wait for; the host can read it together with other values."""
+        """Return the reads that `results` would wait for, so that the host can do them together with other reads."""
         return [(torch.cat([sums for _, sums in self._unread]), self._receive)] if self._unread else []
 
     def _receive(self, values: torch.Tensor) -> None:
@@ -267,7 +283,7 @@ class Digests:
         return not self._unread or (self._arriving is not None and self._arriving[1].query())
 
     def results(self) -> dict[Hashable, int]:
-        """Waits for the device, if they have not been read."""
+        """Return the digests by key; this waits for the device if they have not been read."""
         if self._arriving is not None:
             values, arrived = self._arriving
             self._arriving = None
@@ -298,7 +314,10 @@ def combine(digests: Iterable[int]) -> int:
 
 @lru_cache(maxsize=256)
 def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
-    """Ranges cut at blocks, as `loops.weigh` needs them for elements of this size; and the number of elements."""
+    """Return the ranges cut at block boundaries, and their number of elements.
+
+    They are in the form that `loops.weigh` needs for elements of this size.
+    """
     pieces = []
     local = 0
     for start, stop in ranges:
@@ -313,7 +332,7 @@ def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.T
 
 @lru_cache(maxsize=16)
 def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
-    """For whole tensors, given by name, size and bytes per element."""
+    """Return a function that digests whole host tensors, which are given by name, size and bytes per element."""
     pieces_by_tensor = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
     for (name, _, _), pieces in zip(shapes, pieces_by_tensor, strict=True):
         pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
@@ -321,7 +340,7 @@ def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
 
 
 def _mix(value: np.ndarray) -> np.ndarray:
-    """splitmix64 (https://doi.org/10.1145/2714064.2660195) of every uint64."""
+    """Return splitmix64 (https://doi.org/10.1145/2714064.2660195) of every uint64."""
     value = value + np.uint64(0x9E3779B97F4A7C15)
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
@@ -330,7 +349,10 @@ def _mix(value: np.ndarray) -> np.ndarray:
 
 @cache
 def _table() -> torch.Tensor:
-    """Odd weights of the words in a block, (BLOCK,) int64; only some are used if a word holds several elements."""
+    """Return the odd weights of the words in a block, (BLOCK,) int64.
+
+    Only some are used if a word holds several elements.
+    """
     return torch.from_numpy((_mix(np.arange(BLOCK, dtype=np.uint64)) | np.uint64(1)).view(np.int64))
 
 
@@ -351,13 +373,14 @@ TOLERANCE = 1e-3
 
 
 def impression(values: torch.Tensor) -> tuple[int, int]:
-    """Sum and absolute sum of some elements, as bits of float64; zeros when it is empty."""
+    """Return the sum and the absolute sum of a sample of the values, as bits of float64; zeros if there are none."""
     sample = values[:: max(1, values.numel() // SAMPLED)].double()
     total, size = torch.stack([sample.sum(), sample.abs().sum()]).view(torch.int64).tolist()
     return total, size
 
 
 def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
+    """Return the first unit whose impressions differ between workers by more than `TOLERANCE`; None if none does."""
     table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
     for unit, rows in enumerate(table.unbind(1)):
         present = rows[rows[:, 1] > 0]

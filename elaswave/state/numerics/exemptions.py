@@ -40,8 +40,10 @@ REFUSALS = ("does not have a deterministic implementation", "deterministic backw
 
 
 class Exemptions:
-    """Attributes:
-    on_use: gets the name of such an operation whenever it has run, and whether that was on an accelerator.
+    """Wraps the operations that have no deterministic kernel, and repeats a refused call outside of the strict mode.
+
+    Attributes:
+        on_use: gets the name of such an operation whenever it has run, and whether that was on an accelerator.
     """
 
     def __init__(self) -> None:
@@ -51,7 +53,7 @@ class Exemptions:
         self._lock = threading.RLock()  # autograd has threads, and the mode is one for all
 
     def install(self) -> None:
-        """May be called again, for the operations of packages that were imported since."""
+        """Wrap the known operations. Call this again for the operations of packages that were imported since."""
         if not (overrides.ARE_POSSIBLE and is_strictness_ours()):
             return
         wanted = {"cpu": [*overrides.operations_with_kernel("cpu", ON_ANY_DEVICE.__contains__)]}
@@ -69,7 +71,7 @@ class Exemptions:
 
     @contextmanager
     def suspended(self) -> Iterator[None]:
-        """For calls that are not the script's."""
+        """Exempt no operation in this context, which is for calls that are not the script's."""
         self._is_suspended = True
         try:
             yield

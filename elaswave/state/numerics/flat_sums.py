@@ -28,7 +28,7 @@ Key = TypeVar("Key")
 
 
 def dtype_of_sums(numerics: Numerics, device: torch.device) -> torch.dtype:
-    """The host's loops add compact sums in 64 bits, too."""
+    """Return the accumulator's dtype. On CPUs, `compact` also uses int64."""
     if numerics is Numerics.FAST:
         return torch.float32
     return torch.int32 if numerics is Numerics.COMPACT and device != CPU else torch.int64
@@ -51,7 +51,7 @@ def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponent
 
 
 def add_to_row(matrices: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int], row: int) -> Magnitudes:
-    """As `add_exactly`, for gradients with a row for each worker; the earlier sums belong to one of the rows."""
+    """Add gradients that have a row for each worker, as `add_exactly` does; the earlier sums belong to row `row`."""
     if out and not out[0].is_cpu:
         return in_torch.add_all(matrices, earlier, out, exponents, row)
     magnitudes = list[float]()
@@ -63,7 +63,7 @@ def add_to_row(matrices: Tensors, earlier: EarlierSums, out: Tensors, exponents:
 
 
 def add_fast(gradients: Tensors, earlier: EarlierSums, out: Tensors) -> None:
-    """As `add_exactly`, for sums in float32."""
+    """Write to `out` the earlier float32 sums plus the gradients; the counterpart of `add_exactly` for fast sums."""
     targets = list[torch.Tensor]()
     addends = list[torch.Tensor]()
     for gradient, earlier_sum, target in zip(gradients, earlier, out, strict=True):
@@ -116,7 +116,10 @@ def to_float(
 
 
 def divisor_on(device: torch.device, weight: float) -> torch.Tensor:
-    """What turns sums into means: a tensor, as some devices divide by a number by multiplying with its reciprocal."""
+    """Return the weight that turns sums into means, as a tensor on a device.
+
+    Some devices divide by a plain number by multiplying with its reciprocal.
+    """
     return copy_to_device(torch.tensor(weight, dtype=torch.float32), device)
 
 
@@ -166,7 +169,7 @@ class Accumulator:
 
     @property
     def source(self) -> torch.Tensor:
-        """The whole sum, where it is."""
+        """The whole sum, on the device that holds it."""
         return self._memory[: self._size]
 
     @property

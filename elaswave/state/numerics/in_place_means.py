@@ -56,7 +56,10 @@ class Share:
 
 
 def pieces_in(bounds: Sequence[Range], start: int, stop: int) -> list[Piece]:
-    """`bounds`: where each parameter is in the order of all elements."""
+    """Return the piece that each parameter has in the elements from `start` to `stop`.
+
+    `bounds`: the range of each parameter in the order of all elements.
+    """
     pieces = list[Piece]()
     for index in range(bisect_right(bounds, start, key=itemgetter(1)), bisect_left(bounds, stop, key=itemgetter(0))):
         offset, end = bounds[index]
@@ -76,7 +79,10 @@ class InPlaceMeans:
         self._for_thread: BackgroundReader | None = None
 
     def collectives_for_thread(self, workers: CollectiveGroup) -> CollectiveGroup | None:
-        """What a second thread can give to `compute`; None until the main thread has computed with these workers."""
+        """Return the group that a second thread can pass to `compute`.
+
+        It is None until the main thread has computed with these workers.
+        """
         if not isinstance(workers, Group) or self._for_thread is None or not self._for_thread.serves(workers):
             return None
         only_exposes: Any = self._for_thread  # and always can, so no other operation is asked of it
@@ -91,7 +97,7 @@ class InPlaceMeans:
         exponents: Sequence[int] | None,
         weight: float,
     ) -> list[torch.Tensor] | None:
-        """The means of neighbouring parameters over all workers; None if these can't read each other's memory.
+        """Return the means of a bucket of parameters over all workers; None if these can't read each other's memory.
 
         `totals` are this worker's sums of earlier batches, `gradients` those of its last one. Fast sums have no
         `exponents`.
@@ -165,7 +171,7 @@ def _compute_share(
 
 
 def _copy_other_shares(shares: Sequence[Share], exposed: ExposedTensors, first_mean: int, own_rank: int) -> None:
-    """`first_mean`: where the means begin in each worker's table."""
+    """Copy the means that the other workers have computed. `first_mean`: where the means begin in each table."""
     own_means = exposed.tables[own_rank][first_mean:]
     for rank, share in enumerate(shares):
         if rank == own_rank:

@@ -21,7 +21,9 @@ SQUARES_BOUND = 2.0**76
 
 
 def square_sums(shard: torch.Tensor, ranges: Sequence[tuple[int, int]]) -> torch.Tensor:
-    """Sum of squares of every chunk, (chunks,) float64, of float32 elements or fixed-point sums of them as int64.
+    """Return the sum of squares of every chunk, (chunks,) float64.
+
+    The shard has float32 elements, or fixed-point sums of them as int64.
 
     Each of the global `ranges` begins a whole number of chunks after the start of its layer, and has whole chunks or
     ends with the layer.
@@ -35,7 +37,7 @@ def square_sums(shard: torch.Tensor, ranges: Sequence[tuple[int, int]]) -> torch
 
 
 def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
-    """`square_sums`, on the host, as four integers, whose totals over all shards don't depend on where these are cut.
+    """Encode `square_sums` on the host as four integers, whose totals over all shards don't depend on the sharding.
 
     Squares are summed in float64 over fixed chunks, which are never divided. Each chunk's sum is then split, without
     rounding, into integers worth 2**24, 2**-16, 2**-56 and 2**-96. Elements count as if multiplied by 2**exponent.
@@ -77,7 +79,7 @@ def _chunk_starts(ranges: tuple[tuple[int, int], ...]) -> torch.Tensor:
 
 
 def norm_from_limbs(limbs: Sequence[int], exponent: int = 0) -> float:
-    """Root of the sum of squares, from limbs that were added over all shards; raises as `limbs_of` does."""
+    """Return the root of the sum of squares, from limbs that were added over all shards; raises as `limbs_of` does."""
     total = 0
     for limb in limbs:
         total = (total << LIMB_BITS) + limb
@@ -92,7 +94,10 @@ def _norm_error() -> NumericsError:
 
 
 def clip_scale(norm: float, clip_norm: float) -> float:
-    """Factor that scales a gradient of this norm down to `clip_norm`; 1 if it is smaller, or clipping is off."""
+    """Return the factor that scales a gradient of this norm down to `clip_norm`.
+
+    It is 1 if the norm is smaller, or clipping is off.
+    """
     return 1.0 if clip_norm == 0.0 or norm <= clip_norm else clip_norm / norm
 
 
@@ -102,7 +107,10 @@ def learning_rate(step: int, config: Optimizer, steps: int) -> float:
 
 
 def rate_at(step: int, steps: int, *, peak: float, end: float | None, warmup_steps: int) -> float:
-    """Linear warm-up to `peak`, then a cosine that reaches `end` at the last step; None keeps the peak."""
+    """Return a step's learning rate: a linear warm-up to `peak`, then a cosine that reaches `end` at the last step.
+
+    If `end` is None, the rate stays at the peak.
+    """
     if step <= warmup_steps:
         return peak * step / warmup_steps
     if end is None:

@@ -34,7 +34,10 @@ class GradientSnapshot(NamedTuple):
 
 
 def buckets_of(bounds: Sequence[Range]) -> list[range]:
-    """Groups of neighbouring parameters, the last ones first; `bounds` are those of each in all elements."""
+    """Group neighbouring parameters into buckets, the last ones first.
+
+    `bounds`: the range of each parameter in the order of all elements.
+    """
     buckets = list[range]()
     stop = len(bounds)
     size = max(BUCKET_ELEMENTS_MIN, bounds[-1][1] // NUM_BUCKETS) if bounds else 0
@@ -59,12 +62,12 @@ def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[N
 
 
 def _norm_bits(gradients: list[torch.Tensor]) -> torch.Tensor:
-    """A number for each gradient that hardly any change leaves as it is, as bits, since nan differs from itself."""
+    """Return each gradient's norm, which hardly any change leaves as it is; as bits, since nan differs from itself."""
     return torch.stack([norm.double() for norm in torch._foreach_norm(gradients)]).view(torch.int64)
 
 
 class OverlappedReduction:
-    """The reduction of one step.
+    """The reduction of one step's gradients, bucket by bucket, while backward still runs.
 
     Args:
         workers: a group; its mesh tells whether members are still the same.
@@ -118,7 +121,7 @@ class OverlappedReduction:
 
     @property
     def has_other_members(self) -> bool:
-        """Whether members are others now, so that there will be no results."""
+        """Whether the members have changed since the reduction was made, so that there will be no results."""
         return self.workers.mesh.edit_count != self._mesh_edits
 
     # -- while the script computes -------------------------------------------------------------------------------
@@ -130,7 +133,7 @@ class OverlappedReduction:
         weight: Callable[[], float],
         num_buckets: int,
     ) -> None:
-        """Start `num_buckets` buckets, once backward has left their `expected` gradients."""
+        """Register hooks that start the first `num_buckets` buckets, each once its `expected` gradients are there."""
         self._parameters = parameters
         self._missing_gradients = [{index for index in bucket if index in expected} for bucket in self._buckets]
 
@@ -163,7 +166,10 @@ class OverlappedReduction:
         return weighted
 
     def end_batch(self, weight: float) -> dict[int, torch.Tensor]:
-        """The batch is computed, and has this weight: returns what is being reduced, unless it has changed since."""
+        """Return the weighted gradients that are being reduced, once the batch is computed and has this weight.
+
+        Return none if a gradient or the weight has changed since its reduction began.
+        """
         self._remove_hooks()
         snapshots = self._snapshots
         norms_at_start = self._norms_at_start
@@ -213,7 +219,10 @@ class OverlappedReduction:
 
     @torch.no_grad()
     def _reduce(self, bucket: range, gradients: Mapping[int, torch.Tensor]) -> None:
-        """Errors are raised where the results are needed: the script must not see them."""
+        """Reduce one bucket, and store its result or its error.
+
+        `results` raises the error later, as the script must not see it.
+        """
         if self._error is None:
             try:
                 self._results[bucket] = self._reduce_bucket(bucket, gradients)

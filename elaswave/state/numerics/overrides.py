@@ -32,7 +32,10 @@ Kernel = Callable[[Arguments], Any]
 
 
 def operations_with_kernel(device_type: str, is_wanted: Callable[[str], bool]) -> Iterator[str]:
-    """Names such as `aten::cumsum.out`; `is_wanted` gets them without the overload."""
+    """Yield the names of the wanted operations that have a kernel for this type of device.
+
+    Names are like `aten::cumsum.out`; `is_wanted` gets them without the overload.
+    """
     KERNEL_OVERRIDES.check()
     key = torch._C._dispatch_key_for_device(device_type)
     for name in torch._C._dispatch_get_all_op_names():
@@ -41,7 +44,10 @@ def operations_with_kernel(device_type: str, is_wanted: Callable[[str], bool]) -
 
 
 def flash_attn_backwards(device_type: str) -> Iterator[str]:
-    """Of the package flash-attn, as far as it is imported. It ignores torch's mode, and is asked by an argument."""
+    """Yield the names of the backward operations of the package flash-attn, as far as it is imported.
+
+    That package ignores torch's deterministic mode, and is asked by an argument.
+    """
     for name in operations_with_kernel(device_type, lambda name: FLASH_ATTN in name.partition("::")[0]):
         if any(argument.name == DETERMINISTIC for argument in _operation(name)._schema.arguments):
             yield name
@@ -54,7 +60,7 @@ def _operation(name: str) -> Any:
 
 
 def present_kernel(name: str, device_type: str) -> Kernel:
-    """It stays callable while others are in front of it."""
+    """Return the kernel that an operation has now; it stays callable while others are put in front of it."""
     key = torch._C._dispatch_key_for_device(device_type)
     kernel = torch.library.get_kernel(_operation(name), key)
     keys = torch.DispatchKeySet(getattr(torch.DispatchKey, key))
@@ -70,6 +76,8 @@ def present_kernel(name: str, device_type: str) -> Kernel:
 
 
 class Overrides:
+    """Replaces or wraps the kernels of single operations for one type of device, until `remove`."""
+
     def __init__(self, device_type: str) -> None:
         self._device_type = device_type
         self._libraries: list[torch.library.Library] = []

@@ -26,12 +26,12 @@ ROOM_BITS = 5  # distance in bits between the bound and the gradient from which 
 
 
 def bound_of(num_micro_batches: int) -> float:
-    """Upper bound for scaled gradients, so that their sum over all micro-batches of a step cannot overflow."""
+    """Return the upper bound for scaled gradients, so that their sum over a step's micro-batches cannot overflow."""
     return min(BOUND, 2.0 ** (63 - FRACTION_BITS) / max(1, num_micro_batches))
 
 
 def compact_limits(num_micro_batches: int) -> tuple[float, float]:
-    """The same for compact sums, and what a parameter's largest gradient should reach there.
+    """Return the upper bound for scaled gradients in compact sums, and what a parameter's largest should reach.
 
     A bit remains free, as rounding can add half a unit for each micro-batch.
     """
@@ -40,18 +40,18 @@ def compact_limits(num_micro_batches: int) -> tuple[float, float]:
 
 
 def compact_bits(num_micro_batches: int) -> int:
-    """How many bits compact sums keep of a parameter's largest gradient in a micro-batch."""
+    """Return how many bits compact sums keep of a parameter's largest gradient in a micro-batch."""
     bound, _ = compact_limits(num_micro_batches)
     return COMPACT_BITS + exponent_for(0, bound)
 
 
 def top_of(magnitude: float) -> int:
-    """The exponent of the lowest power of two above a magnitude."""
+    """Return the exponent of the lowest power of two above a magnitude; `ABSENT` for zero."""
     return math.frexp(magnitude)[1] if magnitude else ABSENT
 
 
 def exponent_for(top: int, bound: float) -> int:
-    """The scale that puts a gradient with this `top_of` `ROOM_BITS` below the bound."""
+    """Return the exponent of the scale that puts a gradient with this `top_of` `ROOM_BITS` below the bound."""
     return math.frexp(bound)[1] - 1 - ROOM_BITS - top
 
 
@@ -73,20 +73,26 @@ class Scaled:
     _is_compact = False
 
     def _set_limits(self, num_batches: int) -> None:
-        """For a step with so many batches, of all workers."""
+        """Set the limits of scaled gradients for a step with so many batches on all workers together."""
         self._bound = bound_of(num_batches)
         if self._is_compact:
             self._bound, self._smallest = compact_limits(num_batches)
 
     def _kernel_exponent(self, index: int) -> int:
-        """Compact sums are rounded as exact ones of far smaller values."""
+        """Return the exponent that the kernels get for a parameter.
+
+        Compact sums are rounded as exact ones of far smaller values.
+        """
         return self.exponents[index] - self._is_compact * (FRACTION_BITS - COMPACT_BITS)
 
     def _note_magnitude(self, index: int, magnitude: float) -> None:
         self.largest[index] = math.inf if math.isnan(magnitude) else max(self.largest[index], magnitude)
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:
-        """Whether some scale was wrong, given the largest gradients of all workers; no scale helps infinite ones."""
+        """Return whether some scale was wrong, given the largest gradients of all workers.
+
+        Infinite gradients don't count, as no scale helps them.
+        """
         scaled = [math.ldexp(magnitude, exponent) for magnitude, exponent in zip(largest, self.exponents, strict=True)]
         return any(0 < magnitude < self._smallest or self._bound <= magnitude < math.inf for magnitude in scaled)
 
@@ -136,7 +142,7 @@ class Scales:
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
-        """States of older releases have none."""
+        """Read the scales from the scalars of a state. States of older releases have none, so all scales are 1."""
         stored = (
             (name.removeprefix(SCALES_PREFIX), value)
             for name, value in scalars.items()
@@ -149,12 +155,13 @@ class Scales:
         return cls(gradients=gradients, squares=squares, changes=changes)
 
     def common(self, num_parameters: int, *, squared: bool) -> int:
+        """Return the lowest exponent among all parameters; one that is missing counts as 0."""
         exponents = self.of(squared=squared)
         lowest = min(exponents.values(), default=0)
         return lowest if len(exponents) == num_parameters else min(lowest, 0)
 
     def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
-        """New scales, which the gradients of a step fit; `tops`: per parameter, `top_of` its largest gradient."""
+        """Return new scales that the gradients of a step fit. `tops`: per parameter, `top_of` its largest gradient."""
         exponents = dict(self.of(squared=squared))
         highest = math.frexp(bound)[1] - 1
         limit = _limit(quiet=max(tops, default=0) <= QUIET_BITS, squared=squared)
@@ -174,7 +181,7 @@ class Scales:
 
 
 def _limit(*, quiet: bool, squared: bool) -> int:
-    """Exponent of the largest scale for gradients; squares get no more than 1, as they don't need precision."""
+    """Return the exponent of the largest allowed scale; squares get no more than 1, as they don't need precision."""
     return UNLIMITED if quiet and not squared else 0
 
 
@@ -186,7 +193,7 @@ ENOUGH = 1 << 32
 
 
 def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:
-    """How well a member's gradients fit their scales, as integers that can be added over all members.
+    """Encode how well a member's gradients fit their scales, as integers that can be added over all members.
 
     The first one counts gradients that are too large, the second those that are not small before scaling.
     """
@@ -200,7 +207,10 @@ def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num
 
 
 def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tuple[bool, bool]:
-    """Whether some gradient is too large; and whether those of a parameter are too small, and another scale helps."""
+    """Return whether some gradient is too large, and whether some are too small where another scale would help.
+
+    `total` is the sum of all members' results of `encode`.
+    """
     limit = _limit(quiet=not total[1], squared=squared)
     small = [index for index, number in enumerate(total[COUNTS:]) if 0 < number < ENOUGH]
     return total[0] > 0, any(exponents.get(index, 0) < limit for index in small)

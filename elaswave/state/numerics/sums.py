@@ -79,7 +79,7 @@ class Sums(Scaled):
 
     @cached_property
     def _total(self) -> torch.Tensor:
-        """Sums over all batches but the last; a worker with one batch in each step never needs this memory."""
+        """The sums over all batches but the last. A worker with one batch in each step never needs this memory."""
         if self.device == CPU:
             return allocate(self._size, self._sum_dtype)
         return torch.empty(self._size, dtype=self._sum_dtype, device=self.device)
@@ -105,7 +105,7 @@ class Sums(Scaled):
             parameter.grad = None
 
     def prepare_batch(self) -> None:
-        """A batch follows. If another one was taken for the last, as before a loss, add that to the total."""
+        """Prepare for another batch. If one was taken for the last, as before a failure, add it to the total."""
         self.discard_overlapped()
         self._add_last_to_total()
 
@@ -129,12 +129,15 @@ class Sums(Scaled):
             self.touched[index] = True
 
     def pending_reads(self) -> list[PendingRead]:
-        """What `largest` and `has_stale_overlap` still need from a device."""
+        """Return the reads from a device that `largest` and `has_stale_overlap` still need."""
         overlapped_reads = self._overlapped.pending_reads() if self._overlapped else []
         return [*self._magnitudes.pending_reads(), *overlapped_reads]
 
     def _weighted(self, gradient: torch.Tensor, weight: float, *, in_place: bool = False) -> torch.Tensor:
-        """On a device, a gradient is widened and weighted only as it is added: copies of all would fill its memory."""
+        """Return a gradient as a flat tensor; on the host it is also converted to `dtype`, and weighted.
+
+        On a device, a gradient is widened and weighted only as it is added: copies of all would fill its memory.
+        """
         if self.device != CPU:
             return flat(gradient)
         values = flat(gradient).to(CPU, self.dtype)
@@ -143,7 +146,7 @@ class Sums(Scaled):
         return values.mul_(weight) if in_place else values * weight
 
     def _addends(self, gradients: FlatGradients) -> Iterator[FlatGradients]:
-        """Results of `_weighted`, or parts of them, as kernels add them: in groups of one dtype, with their weight."""
+        """Yield results of `_weighted`, or parts of them, as kernels add them: weighted, in groups of one dtype."""
         if self.device == CPU:
             yield gradients
         elif self._last_weight == 1.0:
@@ -194,9 +197,9 @@ class Sums(Scaled):
     # -- while the last batch is computed, see `numerics.overlapped_reduction` --------------------------------------
 
     def overlap_last_batch(self, workers: CollectiveGroup | None, weight: Callable[[], float]) -> None:
-        """This worker's last batch follows: reduce each gradient as soon as it is there, if that is possible.
+        """Arrange to reduce each gradient of this worker's last batch as soon as backward has made it, if possible.
 
-        `workers` is None if there are no others; `weight` returns that of the batch.
+        Call this before that batch. `workers` is None if there are no others; `weight` returns the batch's weight.
         """
 
         def note_weight() -> float:
@@ -212,9 +215,9 @@ class Sums(Scaled):
         return len(self._buckets)
 
     def overlap_remaining(self, workers: CollectiveGroup | None) -> float | None:
-        """All batches are computed here: reduce what isn't yet, while the workers vote.
+        """Start to reduce the remaining gradients, after this worker's last batch and while the workers vote.
 
-        Returns what the results are divided by; None if there are none, or a gradient has changed since it was reduced.
+        Returns the divisor of the results; None if there are none, or a gradient has changed since it was reduced.
         """
         if self._overlapped is None or self._overlapped.has_other_members:
             self._overlapped = self._new_overlapped(workers)
@@ -249,7 +252,10 @@ class Sums(Scaled):
             overlapped.close()
 
     def _new_overlapped(self, workers: CollectiveGroup | None) -> OverlappedReduction | None:
-        """None where gradients can't be reduced while others are computed; all workers find the same."""
+        """Return a new overlapped reduction; None if gradients can't be reduced while others are computed.
+
+        All workers find the same.
+        """
         if workers is None:
             return None
         background = workers
@@ -280,7 +286,7 @@ class Sums(Scaled):
     def _complete_overlapped(
         self, workers: CollectiveGroup, weight: float, divisor: float, results: dict[range, list[torch.Tensor]]
     ) -> list[torch.Tensor]:
-        """The means of all parameters, from the results of `_reduce_bucket`."""
+        """Return the means of all parameters, from the results of `_reduce_bucket`."""
         means = [mean for bucket in reversed(self._buckets) for mean in results[bucket]]
         if divisor != weight:
             torch._foreach_div_(means, divisor_on(self.device, weight))
@@ -314,7 +320,10 @@ class Sums(Scaled):
     def _reduce_bucket(
         self, workers: CollectiveGroup, weight: float, bucket: range, gradients: FlatGradients
     ) -> list[torch.Tensor]:
-        """The means of neighbouring parameters; the total stays as it is. `gradients`: of the last batch."""
+        """Reduce a bucket of neighbouring parameters over all workers, and return their means.
+
+        The total stays as it is. `gradients`: those of the last batch.
+        """
         means = self._reduce_in_place(workers, weight, bucket, gradients)
         if means is not None:
             return means
@@ -332,7 +341,7 @@ class Sums(Scaled):
         return self._in_place_means.compute(workers, bucket, totals, [*map(gradients.get, bucket)], exponents, weight)
 
     def _pack_bucket(self, bucket: range, gradients: FlatGradients, num_workers: int) -> torch.Tensor:
-        """The sums of a bucket in one piece, padded to equal shares for the workers."""
+        """Return this worker's sums of a bucket as one tensor, padded to equal shares for the workers."""
         first = self._bounds[bucket.start][0]
         size = self._bounds[bucket.stop - 1][1] - first
         packed = torch.empty(size + -size % num_workers, dtype=self._sum_dtype, device=self.device)
@@ -349,7 +358,10 @@ class Sums(Scaled):
     def _reduce_packed(
         self, workers: CollectiveGroup, weight: float, bucket: range, packed: torch.Tensor
     ) -> list[torch.Tensor]:
-        """Each worker gets the sums of its share, turns them into means, and gives these to the others."""
+        """Reduce a bucket's packed sums over all workers, and return the mean of each parameter.
+
+        Each worker gets the sums of its share, turns them into means, and gives these to the others.
+        """
         return self._share_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
 
     def _sum_own_share(self, workers: CollectiveGroup, packed: torch.Tensor) -> torch.Tensor:
@@ -406,7 +418,10 @@ class Sums(Scaled):
     # -- the same means, with an audit -----------------------------------------------------------------------------
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
-        """As `reduce`, for exact sums of several workers; in blocks, so that it needs no more memory than that."""
+        """Compute the means as `reduce` does, and return digests for an audit; for exact sums of several workers.
+
+        It works in blocks, so that it needs no more memory than `reduce`.
+        """
         self.discard_overlapped()
         self._means = []
         block_size = BLOCK * workers.size
@@ -450,7 +465,7 @@ class Sums(Scaled):
 
 
 def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
-    """This worker's share of the sum of a block, at the start of `room`."""
+    """Reduce-scatter a block, add it to the audit, and return this worker's share of the sum at the start of `room`."""
     shares = equal_shares(len(addends), workers)
     for receiver, (start, stop) in enumerate(shares):
         audit.add_part(receiver, [(start, stop)], addends[start:stop])
@@ -462,7 +477,7 @@ def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Te
 
 
 def _bounds_of(parameters: Sequence[nn.Parameter]) -> list[Range]:
-    """Where each parameter is in the order of all elements; a complex number counts as two."""
+    """Return the range of each parameter in the order of all elements; a complex number counts as two."""
     bounds = list[Range]()
     start = 0
     for parameter in parameters:
@@ -473,7 +488,7 @@ def _bounds_of(parameters: Sequence[nn.Parameter]) -> list[Range]:
 
 
 def _as_gradient_of(parameter: nn.Parameter, mean: torch.Tensor) -> torch.Tensor:
-    """A flat mean with the layout of a parameter: fused optimizers walk over the memory of both."""
+    """Return a flat mean as a gradient with the parameter's layout: fused optimizers walk over the memory of both."""
     if parameter.is_complex():
         mean = torch.view_as_complex(mean.view(-1, 2))
     mean = mean.to(parameter.device, parameter.dtype)

@@ -57,7 +57,7 @@ class NarrowSums(Sums):
     def _share_means(
         self, workers: CollectiveGroup, weight: float, bucket: range, size: int, own_sums: torch.Tensor
     ) -> list[torch.Tensor]:
-        """Separate memory for each mean, as the bits of a norm depend on the alignment."""
+        """Return the means of a bucket, each in memory of its own, as the bits of a norm depend on the alignment."""
         means = super()._share_means(workers, weight, bucket, size, own_sums)
         return [mean.to(self._dtype_of_mean(index), copy=True) for index, mean in zip(bucket, means, strict=True)]
 
@@ -86,7 +86,7 @@ class WideSums(Sums):
         self._pairs = torch.zeros(self._size, 2, dtype=torch.int64)
 
     def _new_overlapped(self, workers: CollectiveGroup | None) -> None:
-        """All is reduced at the end."""
+        """Return None: these sums are reduced only after the last batch."""
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
         for index, values in gradients.items():
@@ -123,7 +123,7 @@ class WideSums(Sums):
 
 
 def make_sums(numerics: Numerics, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-    """The gradient sums that suit these parameters; the host sums if they are on several devices."""
+    """Return the gradient sums that suit these parameters; the host sums if they are on several devices."""
     if any(parameter.dtype in (torch.float64, torch.complex128) for parameter in parameters):
         return WideSums(parameters, exponents)
     devices = {parameter.device for parameter in parameters}

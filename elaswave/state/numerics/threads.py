@@ -26,7 +26,7 @@ STRICT = 2  # torch's debug mode in which an operation without a deterministic k
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _ScriptChoices:
-    """What a process had before its first exact training."""
+    """The determinism settings that a process had before its first exact training."""
 
     mode: int
     fills_memory: bool
@@ -82,7 +82,10 @@ def _leave_kernels_to_script() -> None:
 
 
 def _set_mode(mode: int) -> None:
-    """As `torch.use_deterministic_algorithms`, without importing the compiler: that's half of a worker's start."""
+    """Set the mode as `torch.use_deterministic_algorithms` does, but without importing the compiler.
+
+    That import is half of a worker's start.
+    """
     if "torch._inductor" in sys.modules:
         torch.use_deterministic_algorithms(mode > 0, warn_only=0 < mode < STRICT)
     else:
@@ -90,18 +93,18 @@ def _set_mode(mode: int) -> None:
 
 
 def is_strictness_ours() -> bool:
-    """Whether torch allows only deterministic kernels, and the script had not asked for that itself."""
+    """Return whether torch allows only deterministic kernels, and the script had not asked for that itself."""
     return _script_choices is not None and _script_choices.mode < STRICT
 
 
 def asks_flash_attn() -> bool:
-    """Whether flash-attn is deterministic at the request of elaswave, and not of the user."""
+    """Return whether flash-attn is deterministic at the request of elaswave, and not of the user."""
     return _script_choices is not None and _script_choices.variables[FLASH_ATTN_VARIABLE] is None
 
 
 @contextmanager
 def any_kernels() -> Iterator[None]:
-    """For all threads of this process."""
+    """Allow nondeterministic kernels in this context, in all threads of this process."""
     mode = torch.get_deterministic_debug_mode()
     torch.set_deterministic_debug_mode(0)
     try:
@@ -111,7 +114,7 @@ def any_kernels() -> Iterator[None]:
 
 
 def has_idle_core(workers: int) -> bool:
-    """Whether this host has more cores than so many workers use, as far as this process may use them."""
+    """Return whether this process may use more cores than so many workers occupy."""
     return hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) > workers * torch.get_num_threads()
 
 
@@ -136,7 +139,9 @@ def can_flush() -> bool:
 
 
 def flush(on: bool, device: torch.device = CPU) -> None:
-    """Turn flushing on or off, in this thread and all threads that torch uses for it, also for gradients on a device.
+    """Turn the flushing of denormals on or off, in this thread and in all threads that torch uses for it.
+
+    That includes the thread for gradients on `device`.
 
     New threads and processes inherit the setting; torch's existing threads are set one by one.
     """
@@ -152,7 +157,7 @@ def flush(on: bool, device: torch.device = CPU) -> None:
 
 
 class _OnDevice(torch.autograd.Function):
-    """Sets the thread that computes gradients on a device."""
+    """Sets the flushing of denormals in the thread that computes gradients on a device."""
 
     @staticmethod
     def forward(ctx: Any, value: torch.Tensor, on: bool) -> torch.Tensor:
@@ -166,6 +171,7 @@ class _OnDevice(torch.autograd.Function):
 
 
 def _set_threads(on: bool) -> None:
+    """Turn flushing on or off in each of torch's OpenMP threads; raise ConfigError if it can't be turned on."""
     size = torch.get_num_threads()
 
     @ctypes.CFUNCTYPE(None, ctypes.c_void_p)

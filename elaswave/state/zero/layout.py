@@ -23,7 +23,9 @@ Bucket = tuple[tuple[int, ...], tuple[int, ...]]  # units, and the members that 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Layout:
-    """Which member owns which elements; `shards` follow from the other attributes, all of which JSON can represent.
+    """The assignment of elements to the members that own them.
+
+    `shards` follow from the other attributes, all of which JSON can represent.
 
     The local order of a bucket is that of the flat buffer that its members reduce: its units, concatenated.
 
@@ -51,7 +53,10 @@ class Layout:
         return count(self.shards[shard])
 
     def spans(self, bucket: int) -> tuple[Ranges, ...]:
-        """Per member of a bucket, its (start, stop) ranges in the bucket's local order; adjacent ranges are merged."""
+        """Return for each member of a bucket its (start, stop) ranges in the bucket's local order.
+
+        Adjacent ranges are merged.
+        """
         units, members = self.buckets[bucket]
         offsets = _offsets(self.unit_sizes)
         begins = dict(zip(units, _offsets([self.unit_sizes[unit] for unit in units]), strict=False))
@@ -66,7 +71,7 @@ class Layout:
         return tuple(by_member)
 
     def pieces(self, shard: int) -> tuple[tuple[int, Ranges], ...]:
-        """By number of the bucket, where a member's spans of each of its buckets are in its shard."""
+        """Return for each bucket of a member its number, and where the member's spans of it lie in its shard."""
         offsets = _offsets(self.unit_sizes)
         ranges_by_bucket = {
             number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members
@@ -149,7 +154,7 @@ def _checked_buckets(
 
 
 def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
-    """Boundaries (units, num_members + 1), global.
+    """Return the global boundaries of the members' parts in the interleaved layout, (units, num_members + 1).
 
     Rounding to chunks gives a shard too much or too little of one unit; this is corrected in the next unit, so the
     error of a whole shard does not grow with the number of units.
@@ -169,7 +174,10 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk
 
 
 def _contiguous(sizes: np.ndarray, begins: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
-    """Boundaries (units, num_members + 1), global: equal parts of the whole, each rounded to the nearest chunk."""
+    """Return the global boundaries of the members' parts in the contiguous layout, (units, num_members + 1).
+
+    They cut the whole into equal parts, and each is rounded to the nearest chunk.
+    """
     local = np.concatenate(([0], np.cumsum(sizes)))
     wanted = np.arange(num_members + 1) * local[-1] // num_members
     unit = np.minimum(np.searchsorted(local, wanted, side="right") - 1, len(sizes) - 1)
@@ -191,7 +199,9 @@ class Transfer:
 
 
 def route(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str]) -> tuple[Transfer, ...]:
-    """A source for every element of every new shard, ascending by element; adjacent ranges are merged.
+    """Return transfers that give every element of every new shard a source.
+
+    They ascend by element; adjacent ranges are merged.
 
     A new owner that already has an element, as owner or in a copy, is its own source. Otherwise the least loaded of its
     `holders` is chosen, for larger parts first.
@@ -202,16 +212,20 @@ def route(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Se
 
 
 def diff(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str]) -> tuple[Transfer, ...]:
+    """Return the transfers of `route` that go from one worker to another."""
     return tuple(t for t in route(old, new, holders, owners) if t.source != t.destination)
 
 
 def supply(old: Layout, holders: Sequence[Sequence[str]], wanted: Mapping[str, Ranges]) -> tuple[Transfer, ...]:
-    """A source for everything that workers need, by worker and ascending, chosen as in `route`; needs may overlap."""
+    """Return transfers that bring each worker the ranges that it wants, by worker and ascending.
+
+    Sources are chosen as in `route`; the wanted ranges may overlap.
+    """
     return _transfers(old, holders, tuple(wanted), _numbered(wanted.values()))
 
 
 def addends(held: Mapping[str, Ranges], wanted: Mapping[str, Ranges]) -> tuple[Transfer, ...]:
-    """Transfers of partial sums, which are each worker's part 0, to those that add them up."""
+    """Return the transfers of partial sums, which are each worker's part 0, to the workers that add them up."""
     return tuple(
         Transfer(source=source, destination=destination, shard=0, start=start, stop=stop)
         for destination, needed in wanted.items()
@@ -244,7 +258,7 @@ def _transfers(
 def _segments(
     old: Layout, wanted: Sequence[tuple[int, int, int]]
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """The rows of `wanted`, split at the boundaries of old shards: starts, stops, old shards, and numbers."""
+    """Split the rows of `wanted` at the boundaries of old shards; return starts, stops, old shards and numbers."""
     ranges = _as_table(sorted(_numbered(old.shards)))
     rows = _as_table(wanted)
     first = np.searchsorted(ranges[:, 0], rows[:, 0], side="right") - 1
@@ -257,12 +271,12 @@ def _segments(
 
 
 def _as_table(rows: Sequence[tuple[int, int, int]]) -> np.ndarray:
-    """(rows, 3), also if there are none."""
+    """Return the rows as an array of shape (rows, 3), even if there are none."""
     return np.array(rows, np.int64).reshape(len(rows), 3)
 
 
 def _distinct(values: np.ndarray) -> np.ndarray:
-    """Sorted unique values; `np.unique` would import a module at its first use, during a recovery."""
+    """Return the sorted unique values; `np.unique` would import a module at its first use, during a recovery."""
     ordered = np.sort(values)
     return ordered[np.concatenate(([True], ordered[1:] != ordered[:-1]))] if len(ordered) else ordered
 
@@ -274,7 +288,7 @@ def _sources(
     holders: Sequence[Sequence[str]],
     owners: Sequence[str],
 ) -> Mapping[tuple[int, int], str]:
-    """By old shard and target, the worker that gives all these elements."""
+    """Choose for each pair of old shard and target the worker that gives all these elements."""
     codes = old_shards * len(owners) + targets
     pairs = _distinct(codes)
     pair_sizes = np.bincount(np.searchsorted(pairs, codes), weights=sizes)

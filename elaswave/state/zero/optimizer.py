@@ -30,12 +30,15 @@ class StepsShard(Protocol):
     """An optimizer that can step a whole shard at once, without changing its input."""
 
     def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
-        """See `AdamW.step_shard`; the optimizer's groups have one parameter each, which only holds the scalars."""
+        """Update a shard, see `AdamW.step_shard`. Each group has one parameter, which only holds the scalars."""
         ...
 
 
 def runs_in_shard(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
-    """Local (first, last) parts of a shard, given by its ascending global ranges, that are inside some global spans."""
+    """Return the local (first, last) parts of a shard that are inside some global spans.
+
+    The shard is given by its ascending global `ranges`.
+    """
     local_runs: list[Run] = []
     inside = deque(intersect(ranges, spans))
     local = 0
@@ -48,7 +51,7 @@ def runs_in_shard(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run,
 
 
 def as_float(gradient: torch.Tensor) -> torch.Tensor:
-    """A reduced gradient as float32, converted if it is fixed-point sums."""
+    """Return a reduced gradient as float32, converted if it is fixed-point sums."""
     if gradient.dtype is not torch.int64:
         return gradient
     converted = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
@@ -57,7 +60,7 @@ def as_float(gradient: torch.Tensor) -> torch.Tensor:
 
 
 class ShardedOptimizer:
-    """One shard of the optimizer.
+    """Steps one shard of the master weights and optimizer state, and keeps the version before for a rollback.
 
     Args:
         ranges: ascending global element ranges of the shard; all flat tensors here are in their order.
@@ -103,7 +106,7 @@ class ShardedOptimizer:
         self._optimizer: torch.optim.Optimizer | None = None
 
     def _make_working_slots(self) -> list[ShardSlot]:
-        """The slots that steps are computed in."""
+        """Return the slots that steps are computed in."""
         return self._slots
 
     def _views_of(self, slot: ShardSlot) -> Views:
@@ -123,12 +126,12 @@ class ShardedOptimizer:
 
     @property
     def versions(self) -> tuple[int, ...]:
-        """Complete versions: the committed one, then that of the other slot."""
+        """The complete versions: the committed one, then that of the other slot."""
         both = (self._slots[self._current].version, self._slots[self._other].version)
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int | None = None) -> ShardSlot:
-        """Tensors and scalars of a version, by default the committed one; raises KeyError if it is not here."""
+        """Return the tensors and scalars of a version, by default the committed one; KeyError if it is not here."""
         version = self.committed if version is None else version
         for slot in self._slots:
             if version is not None and slot.version == version:
@@ -142,7 +145,7 @@ class ShardedOptimizer:
         self.adopt(0, {FRESH: True})
 
     def staging(self) -> ShardSlot:
-        """The committed slot, invalidated so that it can be filled; nothing is committed until `adopt`."""
+        """Invalidate all versions, and return the committed slot to be filled; nothing is committed until `adopt`."""
         for slot in self._slots:
             slot.version = None
         return self._slots[self._current]
@@ -154,11 +157,11 @@ class ShardedOptimizer:
         slot.version = version
 
     def on_device(self, version: int) -> ShardSlot:
-        """A version, in the memory of the device that steps it."""
+        """Return a version in the memory of the device that steps it."""
         return self.state(version)
 
     def committed_slot(self) -> tuple[ShardSlot, torch.Event | None]:
-        """The committed version on the host, and the event of its arrival; None if it has arrived."""
+        """Return the committed version on the host, and the event of its arrival; None for that if it has arrived."""
         return self.state(), None
 
     def await_arrival(self, wait: Wait) -> None:
@@ -232,7 +235,7 @@ class ShardedOptimizer:
         self._current = self._slots.index(self.state(version))
 
     def _bind_optimizer(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
-        """The torch optimizer, with its parameters and state pointing into the slot of `views`."""
+        """Return the torch optimizer, with its parameters and state pointing into the slot of `views`."""
         for parameter, tensors in views:
             parameter.data = tensors[MASTER]
         if scalars[FRESH] or self._optimizer is None:
@@ -345,7 +348,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return self._working_slots[self._slots.index(slot)]
 
     def arrival(self, slot: ShardSlot, num_weights: int | None = None) -> torch.Event | None:
-        """Event after which a slot of the host has this many weights, by default all; None if it has them."""
+        """Return the event after which a host slot has this many weights, by default all; None if it has them."""
         arrivals = self._arrivals.get(self._slots.index(slot), [])
         wanted = self.num_elements if num_weights is None else num_weights
         return next((event for arrived, event in arrivals if arrived >= wanted), None)
@@ -360,7 +363,7 @@ class DeviceOptimizer(ShardedOptimizer):
             del self._arrivals[index]
 
     def select(self, version: int) -> None:
-        """Doesn't wait for the host's copy."""
+        """Make a complete version the committed one, without waiting for its copy on the host."""
         self._current = self._slots.index(super().state(version))
 
     def staging(self) -> ShardSlot:
@@ -376,7 +379,7 @@ class DeviceOptimizer(ShardedOptimizer):
                 self._await_slot(index)
 
     def prefault(self) -> None:
-        """Does nothing: pinned memory is in use from the beginning."""
+        """Do nothing: pinned memory is in use from the beginning."""
 
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
@@ -425,14 +428,17 @@ class DeviceOptimizer(ShardedOptimizer):
 
 
 def make_shard(rule: UpdateRule, ranges: Sequence[Range], device: torch.device) -> ShardedOptimizer:
-    """This worker's shard: stepped on the device if its optimizer supports that, else on the host."""
+    """Return the optimizer of this worker's shard: on the device if the optimizer supports that, else on the host."""
     if device == CPU or not _steps_on(rule, device):
         return ShardedOptimizer(rule, ranges)
     return DeviceOptimizer(rule, ranges, device)
 
 
 def _steps_on(rule: UpdateRule, device: torch.device) -> bool:
-    """Whether an optimizer gives the same bits on a device for any partition of its state; most are tested once."""
+    """Return whether an optimizer gives the same bits on a device for any partition of its state.
+
+    Most optimizers are tested for that, once.
+    """
     if isinstance(tiny_optimizer(rule.make, rule.groups), StepsShard):
         return True
     if device.type not in rule.works_on:

@@ -66,16 +66,17 @@ class ShardCopy:
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
-        """Functions that touch memory of a new copy which its first version does not fill."""
+        """Return functions that touch the memory of a new copy which its first version does not fill."""
         return [partial(touch_pages, self._complete.raw)]
 
     def state_target(self) -> torch.Tensor:
-        """Memory to receive a whole version into; `accept` completes it."""
+        """Return the memory to receive a whole version into; `accept` completes that version."""
         self._in_place = None
         self.building.version = None
         return self.building.raw
 
     def accept(self, version: int, scalars: Scalars) -> None:
+        """Make the version that was built or received the complete one; the one before stays in the other slot."""
         self._in_place = None
         self.building.version = version
         self.building.scalars = dict(scalars)
@@ -92,7 +93,10 @@ class ShardCopy:
             self.building.version = None
 
     def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
-        """Memory for an update, in place of the last one; on the kind of device on which the owner steps."""
+        """Return the memory to receive an update into, in place of the last one.
+
+        It is on the kind of device on which the owner steps.
+        """
         self._update = None
         if len(self._update_rows) != rows:
             size = rows * self.num_elements
@@ -143,7 +147,10 @@ class ShardCopy:
         optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
 
     def _step_on_device(self, version: int, scale: float) -> None:
-        """The host's kernels may give other bits than the owner's. In blocks, as the device is filled by its shard."""
+        """Apply the update on the device, as the host's kernels may give other bits than the owner's.
+
+        It goes block by block, as the device is filled by its own shard.
+        """
         assert self._rule is not None
         before = self.state(version)
         assert before is self._complete
@@ -253,13 +260,19 @@ class Pool:
         self._start_transfer(transfer)
 
     def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
-        """As `start_state`, for the update that leads to a version; see `ShardCopy`. `scale` is its gradient's."""
+        """Start to send the update that leads to a version, as `start_state` does for a whole one; see `ShardCopy`.
+
+        `scale` is that of its gradient.
+        """
         self._start_transfer(CopyTransfer(version=version, scalars=scalars, scale=scale, payload=update))
 
     def start_update_on_device(
         self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
     ) -> None:
-        """As `start_update`, in the present stream; the update stays on the holders' devices."""
+        """Start to send an update between devices, in the present stream; it stays on the holders' devices.
+
+        Otherwise this is like `start_update`.
+        """
         transfer = CopyTransfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
         self._begin(transfer, update.nbytes)
         transfer.receives = {shard: PendingMessage(self._group.members[shard]) for shard in self.copies}
@@ -320,7 +333,7 @@ class Pool:
             self.stop_transfer()
 
     def stop_transfer(self) -> None:
-        """Stop sending without waiting, after a member was lost; complete messages count."""
+        """Stop sending without waiting, after a member has failed; complete messages count."""
         transfer = self._transfer
         self._transfer = None
         if transfer is None:
@@ -337,7 +350,7 @@ class Pool:
             copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
 
     def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
-        """Every complete shard here: the own one at these versions, and all copies."""
+        """Return an offer for every complete shard here: this worker's own at these versions, and all copies."""
         versions_by_shard = {self._own_shard: shard_versions} | {
             shard: copy.versions for shard, copy in self.copies.items()
         }

@@ -55,7 +55,7 @@ class _Run(NamedTuple):
 
 
 class Remap:
-    """One worker's side of a plan.
+    """Carries out one worker's side of a plan of transfers.
 
     Args:
         group: contains all workers of the plan; every member runs its part of it with equal options.
@@ -148,7 +148,7 @@ class Remap:
         self._packed = []
 
     def local_copies(self) -> list[Callable[[], object]]:
-        """Functions that copy local data, piece by piece; they need no messages."""
+        """Return functions that copy local data, piece by piece; they need no messages."""
         copies: list[Callable[[], object]] = []
         for run in self._local_runs():
             self.bytes_kept += run.size * self._element_bytes
@@ -161,7 +161,10 @@ class Remap:
         return copies
 
     def _local_runs(self) -> list[_Run]:
-        """What stays on this worker; transfers that are adjacent in both source and target are merged."""
+        """Return the runs of elements that stay on this worker.
+
+        Transfers that are adjacent in both source and target are merged.
+        """
         runs = list[_Run]()
         for transfer in self._plan:
             if not transfer.source == transfer.destination == self._own_id:
@@ -204,7 +207,10 @@ class Remap:
         self.unpack()
 
     def _messages(self, transfers: Sequence[Transfer], role: str) -> list[tuple[int, list[Transfer]]]:
-        """The peer and the ranges of each message: large ranges travel alone, and a peer's small ones together."""
+        """Return the peer and the ranges of each message.
+
+        Large ranges travel alone, and a peer's small ones together.
+        """
         by_peer: dict[int, list[Transfer]] = {}
         ranks = {worker_id: rank for rank, worker_id in enumerate(self._group.members)}
         for transfer in transfers:

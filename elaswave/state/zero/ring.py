@@ -36,7 +36,10 @@ class ShardOffer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestorePlan:
-    """What to restore, from which workers: per shard all that have it, owners first; and the one that serves it."""
+    """The state to restore, and the workers to restore it from.
+
+    For each shard, `holders` has all workers that have it, owners first, and `servers` the one that serves it.
+    """
 
     layout_epoch: int
     version: int
@@ -46,7 +49,10 @@ class RestorePlan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LostState:
-    """No version is complete: describes the one with the fewest missing shards. None where there is no state at all."""
+    """The result if no version is complete: it describes the version with the fewest missing shards.
+
+    Its `layout_epoch` and `version` are None if there is no state at all.
+    """
 
     layout_epoch: int | None
     version: int | None
@@ -90,14 +96,14 @@ def most_copies(copies: int) -> int:
 
 
 def at_risk(domains: Sequence[str], held: Sequence[Sequence[int]]) -> tuple[int, ...]:
-    """Members whose shard exists only in their own failure domain; `held` is the result of `holders`."""
+    """Return the members whose shard exists only in their own failure domain; `held` is the result of `holders`."""
     return tuple(
         owner for owner, others in enumerate(held) if all(domains[other] == domains[owner] for other in others)
     )
 
 
 def with_owners(worker_ids: Sequence[str], held: Sequence[Sequence[int]]) -> list[list[str]]:
-    """For each member's shard the ids of all that have it; `held` is the result of `holders`."""
+    """Return for each member's shard the ids of all workers that have it; `held` is the result of `holders`."""
     return [[worker_ids[member] for member in (owner, *others)] for owner, others in enumerate(held)]
 
 
@@ -123,6 +129,7 @@ def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
 
 
 def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray]) -> np.ndarray:
+    """Return each owner's holder under the shift around the circle that has the fewest flaws."""
     size = len(domains)
     positions = np.arange(size)
 
@@ -171,7 +178,7 @@ def _exchange_holders(
 def _flaws(
     domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray], owners: np.ndarray, holder_of: np.ndarray
 ) -> np.ndarray:
-    """Flaws of a copy of each owner's shard at position `holder_of`, the worst first, (4, owners) bool.
+    """Return the flaws of a copy of each owner's shard at position `holder_of`, the worst first, (4, owners) bool.
 
     In order: the copy is useless, as its owner or another copy is there; it is in its owner's domain; it is in its
     owner's stage; it is in the domain of an earlier copy.
@@ -185,7 +192,10 @@ def _flaws(
 
 
 def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostState:
-    """The newest version, then the newest layout, of which the survivors have all shards; `offers`: by worker id."""
+    """Choose the newest version, then the newest layout, of which the survivors have all shards.
+
+    `offers`: by worker id. Without a complete version, return a `LostState`.
+    """
     by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
     num_shards: dict[int, int] = {}
     for worker in sorted(offers):
@@ -211,7 +221,7 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
 def is_swap(
     offers: Sequence[Sequence[ShardOffer]], held: Sequence[Sequence[int]], layout_epoch: int, version: int
 ) -> bool:
-    """Whether some members have nothing of a layout, and all others have just the shards that they are to keep.
+    """Return whether some members have nothing of a layout, and all others just the shards that they are to keep.
 
     `offers` are by member; `held` is the result of `holders` for these members.
     """
@@ -229,7 +239,10 @@ def is_swap(
 
 
 def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[str, ...]:
-    """Owners serve their own shards; the rest is distributed, starting with the shards that fewest workers have."""
+    """Choose the worker that serves each shard.
+
+    Owners serve their own; the rest is distributed, starting with the shards that fewest workers have.
+    """
     servers: dict[int, str] = {i: workers[0] for i, workers in enumerate(ordered) if owned[i]}
     load: dict[str, int] = {}
     for worker in servers.values():

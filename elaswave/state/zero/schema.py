@@ -43,7 +43,7 @@ class Groups:
 
     @cached_property
     def group_hashes(self) -> tuple[int, ...]:
-        """Per group, a number that identifies its elements; equal in all runs of a model."""
+        """A number for each group that identifies its elements; it is equal in all runs of a model."""
         return tuple(map(_hash_of, self.spans))
 
     @cached_property
@@ -58,12 +58,12 @@ def with_options(
 
 
 def _hash_of(spans: Ranges) -> int:
-    """A hash of 48 bits, which every JSON reader keeps exactly."""
+    """Return a hash of 48 bits, which every JSON reader keeps exactly."""
     return int.from_bytes(hashlib.sha256(repr(spans).encode()).digest()[:6])
 
 
 def groups_by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
-    """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
+    """Return the default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
     numbers: list[int | None] = []
     for parameter in parameters:
         has_decay = every or len(parameter.shape) >= 2
@@ -115,7 +115,7 @@ MARK_PREFIX = "groups."  # prefix of scalars that identify the groups which a us
 
 
 def group_marks(groups: Groups) -> Mapping[str, int]:
-    """Scalars that identify these groups in a checkpoint; empty for the default groups."""
+    """Return scalars that identify these groups in a checkpoint; empty for the default groups."""
     if not groups.is_custom:
         return {}
     members = {f"{MARK_PREFIX}{index}": number for index, number in enumerate(groups.group_hashes)}
@@ -200,7 +200,10 @@ def discover(
 
 
 def discover_unfused(make: MakeOptimizer, options: Sequence[Mapping[str, Any]]) -> tuple[MakeOptimizer, Schema]:
-    """As `discover`; in place of an optimizer that is refused only for `fused=True`, the same one without that."""
+    """Find an optimizer's schema as `discover` does, and return it with the function that makes the optimizer.
+
+    If the optimizer is refused only for `fused=True`, that function makes the same one without this option.
+    """
 
     def make_unfused(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
         optimizer = make(groups)
@@ -314,7 +317,10 @@ def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an el
 
 
 def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
-    """A function from parameter groups, with all options, to an optimizer like this one, which must be new."""
+    """Return a function that makes an optimizer like this one from parameter groups that have all options.
+
+    The given optimizer must not have stepped yet.
+    """
     kind = type(optimizer)
     plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
