@@ -41,10 +41,12 @@ SetupKey = tuple[str, str]  # one of these kinds, and a name or number
 
 
 class UnloadableState(ConfigError, RuntimeError):
-    """It is what torch raises, and lets an unedited script fall back."""
+    """A model can't load its state. It is a RuntimeError, as torch's is, and lets an unedited script fall back."""
 
 
 class KeptValues:
+    """Gives a dict of the script's own values a `state_dict`, which is loaded in place."""
+
     def __init__(self, values: dict[Any, Any]) -> None:
         self.values = values
 
@@ -57,7 +59,7 @@ class KeptValues:
 
 
 class KeptAttributes:
-    """Gives an object without a state one: its attributes, as far as they can be sent."""
+    """Gives an object without a `state_dict` one, made of those of its attributes that can be sent."""
 
     def __init__(self, owner: Any) -> None:
         self.owner = owner
@@ -71,6 +73,8 @@ class KeptAttributes:
 
 
 class KeptGenerator:
+    """Gives a random generator a `state_dict`."""
+
     def __init__(self, generator: Any) -> None:
         self._generator = generator
 
@@ -84,7 +88,10 @@ class KeptGenerator:
 
 @contextmanager
 def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
-    """An optimizer that loads a state makes new parameter groups, but the script may hold the old ones."""
+    """Preserve an optimizer's parameter group objects while it loads a state.
+
+    Loading makes new groups, but the script may hold the old ones.
+    """
     groups = kept_object.param_groups if isinstance(kept_object, Optimizer) else None
     yield
     if groups is not None and len(groups) == len(kept_object.param_groups):
@@ -96,16 +103,17 @@ def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
-    """Whether each worker has only some rows of a tensor."""
+    """Return whether a tensor is a DTensor, of which each worker has only its local shard."""
     return type(tensor).__name__ == "DTensor"
 
 
 def _by_id(parameters: Sequence[nn.Parameter]) -> dict[int, nn.Parameter]:
-    """As keys themselves, tensors would be hashed by a function in Python."""
+    """Return the parameters by their `id`. As keys themselves, tensors would be hashed by a function in Python."""
     return dict(zip(map(id, parameters), parameters, strict=True))
 
 
 def _loose_among(named: Mapping[str, nn.Parameter]) -> list[nn.Parameter]:
+    """Return the loose parameters, which belong to an optimizer but to no kept model."""
     return [*compress(named.values(), map(str.startswith, named, repeat(LOOSE)))]
 
 
@@ -130,7 +138,7 @@ class Kept:
         self._changed_setup: set[SetupKey] = set()
 
     def add(self, kept_object: Any) -> bool:
-        """Keep an object; returns false if it is kept already."""
+        """Keep an object, and return False if it was kept already."""
         if any(kept is kept_object for kept in self.given):
             return False
         stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
@@ -172,16 +180,21 @@ class Kept:
         self._checked_optimizers.add(id(optimizer))
 
     def states(self, start: int = 0) -> list[Any]:
+        """Return the state of each kept object, from index `start` on."""
         return [self.state_of(kept_object) for kept_object in self.objects[start:]]
 
     def state_of(self, kept_object: Any) -> Any:
-        """A script that assigns a `state_dict` to its model chooses what goes into its files; that can't be loaded."""
+        """Return an object's state, bypassing a `state_dict` that the script has assigned to an unsharded model.
+
+        Such a method chooses what goes into the script's own files, and its result can't be loaded.
+        """
         is_unsharded_model = isinstance(kept_object, nn.Module) and not self.takes_sharded
         if is_unsharded_model and "load_state_dict" not in vars(kept_object):
             return type(kept_object).state_dict(kept_object)
         return kept_object.state_dict()
 
     def load(self, states: Sequence[Any], start: int = 0) -> None:
+        """Load what `states` has returned into the kept objects, from index `start` on."""
         objects = self.objects[start:]
         if len(states) != len(objects):
             why = f"the state is of {len(states)} objects; keep the same, in the same order"
@@ -217,7 +230,10 @@ class Kept:
                 self._checked_values[id(kept_object)] = kept_object
 
     def parameters(self) -> list[nn.Parameter]:
-        """All parameters that may be trained, in the same order on every worker; some may be frozen in a step."""
+        """Return all parameters that may be trained: those of the optimizers, or without any, those of the models.
+
+        The order is the same on every worker. Some may be frozen in a step.
+        """
         of_optimizers = [
             parameter
             for optimizer in self.optimizers
@@ -228,7 +244,10 @@ class Kept:
         return [*_by_id(parameters).values()]
 
     def _parameters_beside_optimizers(self) -> list[nn.Parameter]:
-        """Those of trained models that get gradients, and are in no optimizer: clipping may use the gradients."""
+        """Return the parameters of trained models that get gradients but are in no optimizer.
+
+        Clipping may use their gradients.
+        """
         if self.takes_sharded:
             return []
         optimized = set(self.parameters())
@@ -237,11 +256,11 @@ class Kept:
         return [parameter for parameter in parameters if parameter.requires_grad and parameter not in optimized]
 
     def summed_parameters(self) -> list[nn.Parameter]:
-        """All whose gradients are summed over the batches of a step, unless they are frozen."""
+        """Return all parameters whose gradients are summed over the batches of a step, unless they are frozen."""
         return [*self.parameters(), *self._parameters_beside_optimizers()]
 
     def derived_parameters(self) -> list[nn.Parameter]:
-        """Those of modules whose values the engine makes from others."""
+        """Return the parameters of models whose values the engine computes from other parameters."""
         return []
 
     def names_by_id(self) -> dict[int, str]:
@@ -251,7 +270,10 @@ class Kept:
         return self.tree.named_parameters()
 
     def named_parameters(self) -> dict[str, nn.Parameter]:
-        """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
+        """Return all parameters by name, each once.
+
+        Those that belong to no module come last, in the order of the optimizers.
+        """
         of_modules = self.module_parameters()
         ids = [*map(id, of_modules.values())]
         names = dict(zip(reversed(ids), reversed(of_modules), strict=True))  # the first, if models share one
@@ -260,12 +282,13 @@ class Kept:
         return named | {f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)}
 
     def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
-        """All buffers, also missing ones: name, module, and name there."""
+        """Yield the full name, the module and the name in that module of each buffer, also of one that is None."""
         for path, owner in self.tree.named_modules():
             for name in owner._buffers:
                 yield f"{path}.{name}", owner, name
 
     def name_of_buffer(self, ref: tuple[nn.Module, str] | None) -> str:
+        """Return a buffer's name in its model, given its module and its name there; empty if it isn't found."""
         names = (name for name, *owner_and_name in self._all_buffers() if tuple(owner_and_name) == ref)
         return next(names, "").partition(".")[2]
 
@@ -273,6 +296,7 @@ class Kept:
         return {name: tuple(parameter.shape) for name, parameter in self.module_parameters().items()}
 
     def training_identity(self) -> dict[str, str]:
+        """Return the optimizer options and parameter shapes that identify this training, as texts by name."""
         identity = dict[str, str]()
         for number, optimizer in enumerate(self.optimizers):
             texts = option_texts(optimizer)
@@ -284,11 +308,11 @@ class Kept:
         return identity | shapes_identity(self.shapes())
 
     def digest(self, read: Read = fetch_all) -> int:
-        """Digest of all weights of modules, rounded to float32; `read` waits for a device."""
+        """Return a digest of all weights of the models, rounded to float32. `read` waits for a device."""
         return self.start_digest(read).total
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
-        """As `digest`, without waiting: it is the `total` of the result."""
+        """Start to compute `digest` without waiting for a device. The value is the `total` of the result."""
         digests = Digests(read)
         digests.add_whole(self.module_parameters(), as_float32=True)
         return digests
@@ -299,7 +323,7 @@ class Kept:
             digests.add(LOOSE, ((0, flat(parameter).numel()),), {name: flat(parameter)})
 
     def digest_each(self) -> dict[str, int]:
-        """Digests of all parameters by name, and whether they are trained, to find out which one differs."""
+        """Return a digest of each parameter and its `requires_grad` by name, to find out which one differs."""
         named = self.named_parameters()
         digests = Digests()
         for name, parameter in named.items():
@@ -308,7 +332,10 @@ class Kept:
         return {name: 2 * results.get(name, 0) + parameter.requires_grad for name, parameter in named.items()}
 
     def begin_loop(self) -> None:
-        """Note the setup: what the code of the steps changes in it belongs to the state."""
+        """Record the setup (see `SETUP_KINDS`) at the start of a loop.
+
+        What the code of the steps changes in it belongs to the state.
+        """
         setup = self._setup(self.named_parameters())
         wide_dtypes = (torch.float64, torch.complex128)
         self._changed_setup |= self._differing_setup(setup)
@@ -323,20 +350,21 @@ class Kept:
         }
 
     def discard_gradients(self) -> None:
-        """A step begins without gradients, also of frozen parameters: an optimizer would go on applying theirs."""
+        """Remove all gradients before a step, also of frozen parameters: an optimizer would go on applying theirs."""
         for parameter in (*self._loop_parameters, *self.parameters()):
             parameter.grad = None
 
     def note_buffers(self) -> None:
-        """The buffers have become those of another worker."""
+        """Count all buffers as changed, and so as part of the state, after they were taken from another worker."""
         self._changed_setup |= {key for key in self._setup(self.named_parameters()) if key[0] == BUFFERS}
 
     def _differing_setup(self, setup: Mapping[SetupKey, Any]) -> set[SetupKey]:
+        """Return the keys of the setup whose values have changed since the loop began."""
         at_start = self._setup_at_loop_start
         return {key for key, value in setup.items() if key in at_start and at_start[key] != value}
 
     def _setup(self, named: Mapping[str, nn.Parameter]) -> dict[SetupKey, Any]:
-        """Which parameters are trained, how optimizers group them, and which buffers there are."""
+        """Return which parameters are trained, how optimizers group them, and which buffers there are."""
         names = dict(zip(map(id, named.values()), named, strict=True))
         setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
@@ -350,7 +378,11 @@ class Kept:
         return setup
 
     def extra_state(self) -> dict[str, Any] | None:
-        """What the steps have changed of the setup, see `SETUP_KINDS`, and loose parameters; None if nothing."""
+        """Return the state that no `state_dict` contains, or None if there is none.
+
+        That is what the steps have changed of the setup (see `SETUP_KINDS`), and the parameters that belong to no
+        model.
+        """
         named = self.named_parameters()
         setup = self._setup(named)
         keys = sorted(key for key in self._changed_setup | self._differing_setup(setup) if key in setup)
@@ -364,7 +396,7 @@ class Kept:
 
     @torch.no_grad()
     def load_extra_state(self, state: Mapping[str, Any] | None) -> None:
-        """Continue with what `extra_state` returned; called before `load`, as states may refer to it."""
+        """Load what `extra_state` has returned. Call this before `load`, as the objects' states may refer to it."""
         if state is None:
             return
         named = self.named_parameters()
@@ -394,6 +426,7 @@ def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
 
 
 def _is_same_tensor(own: Any, other: Any) -> bool:
+    """Return whether both values are unsharded tensors with the same dtype, shape and bytes."""
     if not all(isinstance(tensor, torch.Tensor) and not is_sharded(tensor) for tensor in (own, other)):
         return False
     if (own.dtype, own.shape) != (other.dtype, other.shape):
@@ -413,7 +446,10 @@ def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None, models: 
 
 
 def _fingerprint(buffer: torch.Tensor | None, *, is_saved: bool) -> Any:
-    """Tells whether a buffer has changed in a way that the state of its module doesn't have, if it is `is_saved`."""
+    """Return a value that changes when a buffer changes in a way that its module's `state_dict` doesn't restore.
+
+    It has the shape and dtype, and a digest of the content unless the buffer `is_saved`.
+    """
     if buffer is None:
         return None
     content_digest = () if is_saved or buffer.layout is not torch.strided else (digest_of_all({"": flat(buffer)}),)

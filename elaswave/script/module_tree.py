@@ -14,7 +14,7 @@ from torch import nn
 
 
 class _Entries:
-    """Of one table of each of some modules, such as `_parameters`."""
+    """The entries of one table, such as `_parameters`, of each of some modules."""
 
     def __init__(self, modules: Sequence[nn.Module], table_name: str) -> None:
         tables: list[Any] = [*map(attrgetter(table_name), modules)]
@@ -23,12 +23,16 @@ class _Entries:
         self.values = [*chain.from_iterable(map(methodcaller("values"), tables))]
 
     def are(self, other: "_Entries") -> bool:
+        """Return whether the other entries have the same names and the very same objects."""
         has_same_names = (self.sizes, self.names) == (other.sizes, other.names)
         return has_same_names and all(map(is_, self.values, other.values))
 
 
 class ModuleTree:
-    """Names begin with the number of their model; `models` may grow."""
+    """A cache of the submodules and parameters of some models, which follows changes to them.
+
+    Names begin with the number of their model; `models` may grow.
+    """
 
     def __init__(self, models: Sequence[nn.Module]) -> None:
         self._models = models
@@ -40,6 +44,7 @@ class ModuleTree:
         self._parameter_entries: _Entries | None = None
 
     def _follow_modules(self) -> None:
+        """Walk the models again if one was added, or if any submodule was added, removed, replaced or renamed."""
         if self._num_models == len(self._models) and self._children.are(_Entries(self._modules, "_modules")):
             return
         named = [pair for number, model in enumerate(self._models) for pair in model.named_modules(prefix=str(number))]
@@ -54,7 +59,7 @@ class ModuleTree:
         return [*zip(self._paths, self._modules, strict=True)]
 
     def tensors(self) -> list[torch.Tensor]:
-        """Parameters and buffers; one that several modules share comes several times."""
+        """Return all parameters and buffers. One that several modules share comes several times."""
         self._follow_modules()
         tables = (_Entries(self._modules, name) for name in ("_parameters", "_buffers"))
         return [tensor for table in tables for tensor in table.values if tensor is not None]

@@ -31,18 +31,21 @@ MISSING = object()  # a result may be None
 
 
 class Span(NamedTuple):
-    """The steps that need a result: it is got in the first."""
+    """The range of steps that need a result, which is computed in the first of them."""
 
     first: int
     last: int
 
     def is_over(self, step: int) -> bool:
-        """The step before may be offered again. A span in the future is left over from a run that has crashed."""
+        """Return whether the span's results can be dropped in this step.
+
+        The step before may still be offered again. A span in the future is left over from a run that has crashed.
+        """
         return self.last < step - 1 or self.first > step
 
 
 def encode(result: Any) -> bytes:
-    """A result in the format of safetensors, which runs no code and has no more data than bytes."""
+    """Serialize a result as safetensors, a format that runs no code and has no more data than bytes."""
     tensors = list[torch.Tensor]()
     try:
         skeleton = states.pack(result, tensors)
@@ -56,7 +59,10 @@ def encode(result: Any) -> bytes:
 
 
 def decode(data: bytes, device: torch.device) -> Any:
-    """The inverse of `encode`; tensors that were on an accelerator come to `device`. Raises ValueError."""
+    """Deserialize what `encode` has returned, or raise ValueError.
+
+    Tensors that were on an accelerator are moved to `device`.
+    """
     try:
         entries = safetensors.torch.load(data)
         skeleton, were_on_device = json.loads(entries.pop(SKELETON).numpy().tobytes())
@@ -72,7 +78,7 @@ def decode(data: bytes, device: torch.device) -> Any:
 
 
 def _read(path: Path) -> bytes:
-    """Raises OSError, or ValueError for what no worker can have written."""
+    """Read a result's file. Raises OSError, or ValueError for a file that no worker can have written."""
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a pipe would block
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode) or status.st_size > RESULT_BYTES_MAX:
@@ -91,7 +97,7 @@ class OnceStore:
     def get(
         self, name: str, span: Span, step: int, work: Callable[[], Any], device: torch.device, saved: Path | None = None
     ) -> Any:
-        """The result that is kept under a name, or else that of `work`.
+        """Return the result that is kept under a name, or else call `work` and keep its result.
 
         It is a new copy in both cases: the first computation must not get other strides or types than later ones.
 
@@ -114,7 +120,7 @@ class OnceStore:
         return decode(data, device)
 
     def _load(self, path: Path | None, device: torch.device) -> Any:
-        """`MISSING` if there is no result that can be used."""
+        """Return the result in a file, or `MISSING` if there is none that can be used. A damaged file is removed."""
         if path is None:
             return MISSING
         try:
@@ -128,7 +134,10 @@ class OnceStore:
             return MISSING
 
     def _write(self, path: Path, data: bytes, step: int) -> bool:
-        """A full disk must not end the training."""
+        """Write a result unless its file exists, and return False if that fails.
+
+        A failure is only a warning, as a full disk must not end the training.
+        """
         try:
             if len(data) > RESULT_BYTES_MAX:
                 raise OSError(0, f"it has more than {RESULT_BYTES_MAX >> 20} MiB")
@@ -142,6 +151,7 @@ class OnceStore:
         return True
 
     def _warn(self, text: str) -> None:
+        """Log a warning, unless this store has logged one before."""
         if not self._has_warned:
             self._has_warned = True
             worker_log.warning(text)
@@ -153,13 +163,13 @@ class OnceStore:
         return {Span(int(match[1]), int(match[2])): self._folder / match[0] for match in matches if match}
 
     def _remove_spans(self, step: int) -> None:
-        """The worker that makes the folder of a span does this for all."""
+        """Delete the folders of spans that are over. The worker that creates a span's folder does this for all."""
         for span, folder in self._spans().items():
             if span.is_over(step):
                 shutil.rmtree(folder, ignore_errors=True)
 
     def save(self, step: int, target: Path) -> None:
-        """For a checkpoint: copy the results that are got by the end of a step, and that later ones need."""
+        """Copy to `target`, for a checkpoint, the results that exist by the end of a step and that later steps need."""
         results = {name: data for (span, name), data in self._unwritten.items() if span.first <= step < span.last}
         for span, folder in self._spans().items():
             for path in folder.glob("[!.]*") if span.first <= step < span.last else ():
@@ -170,7 +180,7 @@ class OnceStore:
             write_file(target / name, lambda hidden, data=data: hidden.write_bytes(data))
 
     def clear(self) -> None:
-        """The training has come to its end."""
+        """Delete all kept results at the end of the training."""
         self._unwritten.clear()
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)

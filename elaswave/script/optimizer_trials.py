@@ -22,13 +22,17 @@ TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too sm
 
 
 class _Obstacle(Exception):
-    """What a trial has observed."""
+    """A trial has observed a reason why the optimizer's state can't be divided."""
 
 
 def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
-    """Empty if a parameter's update depends only on its own gradient and state; tested on small parameters."""
+    """Return why a parameter's update may depend on more than its own gradient and state; empty if it doesn't.
+
+    This is tested on small parameters.
+    """
 
     def moved(*, loud: bool) -> tuple[list[Any], str]:
+        """Run a trial, and return its first parameter and shared values. `loud`: all others get huge gradients."""
         random = torch.Generator().manual_seed(0)
         sizes = [
             [6] * max((parameter.dim() for parameter in group["params"]), default=1) for group in optimizer.param_groups
@@ -54,10 +58,11 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
 
 
 def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
-    """Whether the update of a row depends only on that row, perhaps bit for bit; tested as above.
+    """Return whether the update of a parameter's row depends only on that row; bit for bit if `exactly`.
 
-    Kernels may round the elements behind their last whole vector differently, in few of them. So many elements are
-    stepped both within one tensor, and in rows that are shorter than a vector, beside a row with huge gradients.
+    This is tested on small parameters. Kernels may round the elements behind their last whole vector differently, in
+    few of them. So many elements are stepped both within one tensor, and in rows that are shorter than a vector,
+    beside a row with huge gradients.
     """
     examples = _examples(optimizer)
     likes = [*chain(*examples)]
@@ -65,6 +70,7 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     shared_values = set[tuple[torch.dtype, str]]()
 
     def stepped(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
+        """Run a trial with each parameter split into so many parts, and return the rejoined weights."""
         random = torch.Generator().manual_seed(0)
 
         def drawn() -> list[list[torch.Tensor]]:
@@ -89,13 +95,19 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
 
 
 def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
-    """Empty if workers can each step some of the whole parameters, or none, with the results of one that steps all."""
+    """Return why workers can't divide the optimizer's unsharded parameters among them; empty if they can.
+
+    Each must be able to step some of the parameters, or none, with the results of one worker that steps all.
+    """
     examples = _examples(optimizer)
     likes = [*chain(*examples)]
     attributes = _constants(optimizer)
 
     def stepped(seeds: Sequence[int]) -> tuple[list[list[torch.Tensor]], str]:
-        """For each seed, the weights of parameters of each kind; and what the optimizer holds beside their state."""
+        """Run a trial with one parameter of each kind for each seed.
+
+        Returns the weights by seed, and what the optimizer holds beside the state of the parameters.
+        """
         randoms = [torch.Generator().manual_seed(seed) for seed in seeds]
 
         def drawn(like: torch.Tensor) -> list[torch.Tensor]:
@@ -134,7 +146,7 @@ def _describe(error: Exception) -> str:
 def step_apart(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: nn.Parameter, state: dict[str, Any]
 ) -> dict[str, Any]:
-    """Step another parameter with a group's settings, which leaves no trace in the optimizer; returns its state."""
+    """Step another parameter with a group's settings, and return its new state. The optimizer isn't changed."""
     trial = _stand_in(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
     vars(trial).update(_constants(optimizer))
     trial.state[parameter] = state
@@ -143,7 +155,10 @@ def step_apart(
 
 
 def _shared_values(trial: torch.optim.Optimizer) -> str:
-    """What belongs to no single parameter. A sum over all shows here at once, but in the weights only much later."""
+    """Return, as text, the optimizer's values that belong to no single parameter.
+
+    A sum over all parameters shows here at once, but in the weights only much later.
+    """
     groups = [{**group, "params": None} for group in trial.param_groups]
     state = {key: value for key, value in trial.state.items() if not isinstance(key, torch.Tensor)}
     numbers = {name: value for name, value in vars(trial).items() if isinstance(value, float | torch.Tensor)}
@@ -151,7 +166,10 @@ def _shared_values(trial: torch.optim.Optimizer) -> str:
 
 
 def _examples(optimizer: torch.optim.Optimizer) -> list[list[nn.Parameter]]:
-    """For each group, a parameter of each kind that an optimizer may tell apart: by dimensions, or by its flags."""
+    """Return for each group one parameter of each kind that an optimizer may tell apart.
+
+    Kinds differ in the number of dimensions, the dtype or the flags.
+    """
     return [
         [*{(like.dim(), like.dtype, *_flags(optimizer, like).items()): like for like in group["params"]}.values()]
         for group in optimizer.param_groups
@@ -159,17 +177,20 @@ def _examples(optimizer: torch.optim.Optimizer) -> list[list[nn.Parameter]]:
 
 
 def _flags(optimizer: torch.optim.Optimizer, parameter: nn.Parameter) -> dict[str, bool | str]:
-    """Some optimizers note in the state how to treat a parameter, as in `use_muon`."""
+    """Return the bools and strings in a parameter's state, such as `use_muon`, which say how to treat it."""
     return {name: value for name, value in optimizer.state.get(parameter, {}).items() if isinstance(value, bool | str)}
 
 
 def _constants(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
-    """Attributes that a copy lacks, and through which a trial can't change anything."""
+    """Return the optimizer's immutable attributes.
+
+    A copy lacks them, and a trial can't change anything through them.
+    """
     return {name: value for name, value in vars(optimizer).items() if is_immutable(value)}
 
 
 def _stand_in(optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]]) -> torch.optim.Optimizer:
-    """The same optimizer for other parameters, without state or hooks."""
+    """Return a copy of the optimizer for other parameters, without state or hooks."""
     trial = copy.copy(optimizer)
     trial.state = defaultdict(dict)
     trial._optimizer_step_pre_hooks = OrderedDict()
@@ -190,7 +211,7 @@ def _stand_in_for(
     examples: Sequence[Sequence[nn.Parameter]],
     parameters: Mapping[nn.Parameter, Sequence[nn.Parameter]],
 ) -> torch.optim.Optimizer:
-    """With some `parameters` in the place of each of the `examples`."""
+    """Return a copy of the optimizer with initial state, in which some `parameters` replace each of the `examples`."""
     trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
     _construct_state(trial, optimizer, parameters)
     for like, others in parameters.items():
@@ -222,7 +243,10 @@ def _construct_state(
 
 
 def _resized(like: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) -> torch.Tensor:
-    """In place of a tensor in the state of `like`, one for a trial's parameter: with its sizes where it had those."""
+    """Return a tensor of ones for the state of a trial's parameter, in place of `tensor` in the state of `like`.
+
+    It has the sizes of `parameter` where `tensor` has those of `like`.
+    """
     sizes = {like.numel(): parameter.numel(), **dict(zip(like.shape, parameter.shape, strict=False)), 1: 1}
     shape = parameter.shape if tensor.shape == like.shape else [sizes.get(size, size) for size in tensor.shape]
     return torch.ones(shape, dtype=tensor.dtype, device=parameter.device if tensor.ndim else tensor.device)
