@@ -1,4 +1,4 @@
-"""Each step begins without gradients: notices scripts that count on those of earlier steps, or on their memory."""
+"""Detects scripts that count on the gradients of earlier steps, or on their memory: each step begins without any."""
 
 from typing import NamedTuple
 
@@ -42,14 +42,17 @@ class UnusedGradients:
         self._was_suspect = False  # the last update has followed unused steps
 
     def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """A gradient from before the loop, and a copy of it."""
+        """Return the smallest dense, unsharded gradient from before the loop, and a copy of it; or None."""
         gradients = [parameter.grad for parameter in self._kept.parameters() if parameter.grad is not None]
         dense = [gradient for gradient in gradients if not is_sharded(gradient) and not gradient.is_sparse]
         smallest = min(dense, key=torch.numel, default=None)
         return None if smallest is None else (smallest, smallest.detach().clone())
 
     def note_update(self) -> None:
-        """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
+        """Record that an optimizer is about to step.
+
+        Raises ConfigError if the gradients were written to the tensors that `.grad` had before the loop.
+        """
         self._is_updated = True
         if self._gradient_before_loop is None or self._status.is_computing:
             return
@@ -69,7 +72,10 @@ class UnusedGradients:
         self._is_updated = False
 
     def check(self, batches_per_step: int) -> None:
-        """The gradients of the last step are about to be discarded; raises ConfigError if the script counts on them."""
+        """Raise ConfigError if the script counts on gradients adding up over steps, or warn if it only may.
+
+        This is called just before the gradients of the last step are discarded.
+        """
         if self._committed is None or not self._kept.optimizers:
             return
         step = self._committed

@@ -36,7 +36,7 @@ MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
 
 class MemberProgress(NamedTuple):
-    """How far a member is, when old and new ones meet."""
+    """What a member reports of its progress when old and new members meet."""
 
     journal_lines: int
     can_join: bool
@@ -49,10 +49,12 @@ class MemberProgress(NamedTuple):
 
 
 class Admission:
-    """Attributes:
-    ready_signals: by worker id, the receipt of a child's message that its subtree has replayed all it knows.
-    lacks_values: this worker has joined while the others' scripts were in the midst of a step; see `pass_values`.
-    is_unreported: it has joined, and has not yet written the event of that.
+    """Gives new members the journal and the state, and adds them to the active workers. Both sides use it.
+
+    Attributes:
+        ready_signals: by worker id, the receipt of a child's message that its subtree has replayed all it knows.
+        lacks_values: this worker has joined while the others' scripts were in the midst of a step; see `pass_values`.
+        is_unreported: it has joined, and has not yet written the event of that.
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
@@ -68,21 +70,25 @@ class Admission:
         self._member_ids = frozenset[str]()  # of the last view
 
     def note_members(self, worker_ids: Collection[str]) -> None:
+        """Record the members of a new view, and expect ready signals if some of them are new."""
         self._expects_signals = not self._member_ids.issuperset(worker_ids)
         self._member_ids = frozenset(worker_ids)
 
     def _new_members(self) -> list[int]:
-        """Their numbers in the group of all."""
+        """Return the numbers of the members that lack the state, in the group of all members."""
         members = self._member.world().members
         with_state = {*self._workers.ids}
         return [peer for peer, worker_id in enumerate(members) if worker_id not in with_state]
 
     def _source(self) -> int:
-        """The number of the member that sends journal and state, in the group of all."""
+        """Return the number of the member that sends journal and state, in the group of all members."""
         return self._member.world().members.index(self._workers.ids[0])
 
     def _neighbours(self) -> tuple[int | None, list[int]]:
-        """The parent and children of the source or a new member, as numbers in the group of all."""
+        """Return this member's parent and children in the tree of signals, as numbers in the group of all members.
+
+        Only the source and the new members are in that tree.
+        """
         peers = [self._source(), *self._new_members()]
         position = tree.position_of(peers.index(self._member.world().rank), len(peers))
         return None if position.parent is None else peers[position.parent], [peers[at] for at in position.children]
@@ -90,7 +96,10 @@ class Admission:
     # -- the side of the members with the state ----------------------------------------------------------------
 
     def are_all_ready(self) -> bool:
-        """Whether all new members have replayed what they know of the journal; they tell only the first worker."""
+        """Return whether all new members have replayed what they know of the journal, perhaps after a wait.
+
+        They tell only the first worker, so the answer is True on all others.
+        """
         self._listen_for_signals()
         if not (self._member.has_committed_step or self._member.training_index):  # all begin together
             self._member.world().wait(list(self.ready_signals.values()))
@@ -99,7 +108,10 @@ class Admission:
         return not self._not_ready()
 
     def admit_within(self, limit_s: float) -> bool:
-        """In a recovery: wait until all new members have replayed all steps, and admit them; false if they haven't."""
+        """Wait in a recovery until all new members have replayed all steps, and admit them.
+
+        Returns False if they haven't within the limit.
+        """
         deadline = Deadline(min(limit_s, self._member.mesh.timeout_s / 2), self._member.recorder.clock)
         while self._new_members():
             if not self._welcome_within(deadline.left_s()):
@@ -107,17 +119,19 @@ class Admission:
         return True
 
     def meet_replacements(self, limit_s: float) -> None:
-        """The others wait for missing ranks: meet their replacements, if these are ready within the limit."""
+        """Meet the replacements of the ranks that the survivors wait for, if they are ready within the limit."""
         if not self._welcome_within(limit_s):
             wait_a_moment(self._loop)
 
     def _welcome_within(self, limit_s: float) -> bool:
+        """Meet the new members if all are ready within the limit, and return whether they were. Collective."""
         self._listen_for_signals()
         if are_ready := all(gather_json(self._workers.group, self._wait_for_signals(limit_s))):
             self.welcome()
         return are_ready
 
     def _listen_for_signals(self) -> None:
+        """Post a receive for the ready signal of each child in the tree, if this is the first worker."""
         world = self._member.world()
         if not self._workers.is_first or world.size == len(self._workers.ids):
             return
@@ -129,7 +143,10 @@ class Admission:
         return [worker_id for worker_id, receipt in self.ready_signals.items() if not receipt.done]
 
     def _wait_for_signals(self, timeout_s: float) -> bool:
-        """New members lack a few steps at most. Without a wait they would lack further ones each time."""
+        """Wait up to the timeout for the new members' ready signals, and return whether all have come.
+
+        New members lack a few steps at most. Without a wait they would lack further ones each time.
+        """
         self._expects_signals = False
         with suppress(DeadlineExceeded):
             self._member.mesh.wait(
@@ -151,7 +168,7 @@ class Admission:
     # -- the side of a new member ------------------------------------------------------------------------------
 
     def ask_to_join(self, *, can_join: bool) -> None:
-        """Having replayed all it knows, meet the others between two of their steps.
+        """Signal that this new member has replayed all it knows, and meet the others between two of their steps.
 
         `can_join`: its script is between two steps, too.
         """
@@ -175,7 +192,10 @@ class Admission:
             workers.recover()
 
     def _await_signals(self, peers: Sequence[int], tag: int, what: str) -> None:
-        """Raises PeerLost if the others have entered another view meanwhile."""
+        """Wait for a signal from each of the peers.
+
+        Raises PeerLost if the others have entered another view meanwhile.
+        """
         world = self._member.world()
         receipts = [world.irecv(_signal(), peer, tag) for peer in peers]
 
@@ -187,12 +207,15 @@ class Admission:
             raise PeerLost(world.mesh.inbox.newest_peer_epoch)
 
     def report_arrival(self) -> None:
-        """Once this new worker has all its state: a shard comes only with the next step."""
+        """Write the event of this new worker's recovery, once it has all its state.
+
+        A shard comes only with the next step.
+        """
         if self.is_unreported and self._loop.engine.state_outlives_loss:
             report_recovery(self._member, self._loop.regrouping.take_recovery_fields())
 
     def follow_views(self) -> None:
-        """While it replays: enter the view in which the others wait for it."""
+        """Enter the view in which the others wait for this new member, if it has changed during the replay."""
         try:
             self._member.mesh.poll()
             if self._is_left_behind:
@@ -208,7 +231,7 @@ class Admission:
     # -- both sides --------------------------------------------------------------------------------------------
 
     def _meet(self, *, can_join: bool) -> None:
-        """Give new members the lines that they lack, or the state if they lack none."""
+        """Give new members the lines of the journal that they lack, or the state if they lack none. Collective."""
         replay = self._loop.replay
         ranks = self._loop.ranks
         world = self._member.world()
@@ -246,7 +269,10 @@ class Admission:
             self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
 
     def _meet_replacements(self, progress: Sequence[MemberProgress]) -> None:
-        """They meet the others up to three times: for the events, at the safe point, and to join; see `RankCatchUp`."""
+        """Take the replacements of missing ranks one stage further; see `RankCatchUp`.
+
+        They meet the survivors up to three times: for the journal's events, at the safe point, and to join.
+        """
         loop = self._loop
         catch_up = loop.ranks.catch_up
         world = self._member.world()
@@ -266,7 +292,10 @@ class Admission:
             raise Differs(f"has not come to the place of its script where the others wait. {DIFFERS}")
 
     def _pass_rank_values(self, peers: Sequence[int]) -> Any:
-        """And what all ranks have in common. Returns what `RankCatchUp` needs, on these new members."""
+        """Send replacements the variables of their ranks, and those that all ranks have in common.
+
+        On these new members, it returns what `RankCatchUp` needs.
+        """
         loop = self._loop
         ranks = loop.ranks
         workers = self._workers
@@ -283,7 +312,10 @@ class Admission:
         return sent
 
     def _lend_state(self, peers: Sequence[int]) -> None:
-        """Of the kept objects; these new members go on from the safe point without the others."""
+        """Send the state of the kept objects and the ranks' variables to replacements at the safe point.
+
+        They go on from there without the others.
+        """
         kept = self._loop.kept
         world = self._member.world()
         if self._workers.is_first:
@@ -298,6 +330,7 @@ class Admission:
                 self._loop.ranks.catch_up.go_on_for_real(*sent)
 
     def _admit_replacements(self, peers: Sequence[int], ranks_state: Sequence[Any]) -> None:
+        """Give the present state to replacements that have come to where the survivors wait, and make them active."""
         loop = self._loop
         world = self._member.world()
         self._pass_state(peers)
@@ -315,6 +348,7 @@ class Admission:
             loop.ranks.snapshots.share_again()
 
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
+        """Broadcast a range of the journal's lines from the source to the new members."""
         replay = self._loop.replay
         own_excerpt = replay.journal.excerpt(first_line, stop_line) if self._workers.is_first else None
         excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
@@ -322,7 +356,7 @@ class Admission:
             replay.receive(first_line, excerpt, is_resuming=is_resuming)
 
     def share_lines(self) -> None:
-        """In a recovery: new members get lines at once, and replay while the others go on, or resume.
+        """Send lines of the journal to new members in a recovery, so that they replay while the others go on or resume.
 
         They get none that the next inspection may let them skip.
         """
@@ -365,7 +399,10 @@ class Admission:
         self._regroup(joining, compares_data=compares_data)
 
     def _regroup(self, joining: Sequence[int], *, compares_data: bool) -> None:
-        """New members that have the same data as the others count among them from now on."""
+        """Add the joining members that have the same data as the others to the active workers. Collective.
+
+        One with other data raises Differs.
+        """
         loop = self._loop
         workers = self._workers
         world = self._member.world()
@@ -386,13 +423,16 @@ class Admission:
             raise Differs(f"has other data in training loop {loop.status.index + 1} than the other workers. {DIFFERS}")
 
     def pass_values(self, lacking: Sequence[bool]) -> None:
-        """All with the state are at the same place of their scripts; `lacking`: `lacks_values` of each."""
+        """Send the script's variables to the workers that have joined without them, in the midst of a step.
+
+        All workers with the state are at the same place of their scripts. `lacking` has the `lacks_values` of each.
+        """
         survivors = [peer for peer, lacks in enumerate(lacking) if not lacks]
         newcomers = [peer for peer, lacks in enumerate(lacking) if lacks]
         self._loop.script.compare(self._workers.group, survivors, newcomers, self._member.device)
 
     def _pass_state(self, joining: Sequence[int]) -> None:
-        """Only those that join get the state; the others have it, or aren't ready for it."""
+        """Send the loop's state from the source to the joining members. The others have it, or aren't ready for it."""
         engine = self._loop.engine
         workers = self._workers
         world = self._member.world()
@@ -414,7 +454,10 @@ class Admission:
         workers.agreements_at_joining = agreements
 
     def _pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
-        """Others check the first batches of late workers; so these needn't compute one twice, if they could alone."""
+        """Send the joining members the state of the checks for wrong results, and of the replay's checks.
+
+        Others check the first batches of late workers, so these needn't compute one twice if they can compute alone.
+        """
         loop = self._loop
         referee = loop.rechecks.referee
         world = self._member.world()
@@ -435,5 +478,5 @@ def _is_dense(value: object) -> bool:
 
 
 def _signal() -> torch.Tensor:
-    """A message that says nothing but that it has come."""
+    """Return the tensor for a message that says nothing but that it has come."""
     return torch.zeros(1, dtype=torch.int64)

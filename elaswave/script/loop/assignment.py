@@ -1,4 +1,4 @@
-"""Which worker computes which batch of a pass."""
+"""Assigns the batches of a pass to the workers."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -12,7 +12,9 @@ Computed = tuple[tuple[str, frozenset[int]], ...]  # each worker's id, and the b
 
 
 class BatchAssignment:
-    """This worker's batches of the current pass: an even share; batches of lost workers go to the least loaded ones.
+    """The batches that this worker computes in the current pass.
+
+    It has an even share; the batches of failed workers go to the least loaded ones.
 
     Attributes:
         all_batches: numbers of all batches of the pass.
@@ -51,14 +53,17 @@ class BatchAssignment:
         self._filled = set()
 
     def fill_last_round(self, ranks: int) -> None:
-        """As under torchrun, each of so many ranks gets a batch in it; 0: it stays as it is."""
+        """Add filler batches so that each of so many ranks has a batch in the last round, as under torchrun.
+
+        With 0 ranks there are no fillers.
+        """
         self.num_fillers = ranks and -len(self.all_batches) % ranks
 
     def end(self) -> None:
         self.begin(0)
 
     def own_batches(self) -> Iterator[bool]:
-        """Go through this worker's batches: sets `current`, and yields whether it is the last that counts."""
+        """Set `current` to each of this worker's batches and fillers, and yield whether it is the last that counts."""
         while missing := self.missing():
             self.current = missing[0]
             self.counts = True
@@ -80,11 +85,12 @@ class BatchAssignment:
         return self.counts or self.current >= len(self.all_batches)
 
     def repeat(self, number: int) -> None:
-        """A batch follows that counts as nothing, as another worker has it."""
+        """Make another worker's batch the current one. It is computed again, and counts as nothing."""
         self.current = number
         self.counts = False
 
     def missing(self) -> list[int]:
+        """Return the numbers of the batches that this worker has still to compute in the pass."""
         agreed, computed = self._redistributed
         size = len(self.all_batches)
         ranks = self._ranks
@@ -96,20 +102,23 @@ class BatchAssignment:
 
     @property
     def turn(self) -> int:
-        """This worker's place among those that share the batches."""
+        """The place of this worker among those that share the batches."""
         return self._ranks.turn_after_main
 
     @property
     def piece(self) -> int:
-        """This worker's, of each of its batches."""
+        """The index of the piece that this worker computes of each of its batches."""
         return 0
 
     def place_of(self, number: int) -> int:
-        """That of this worker's piece of a batch, among the pieces of all."""
+        """Return the index of this worker's piece of a batch, among the pieces of all batches."""
         return number * self.pieces + self.piece
 
     def even_share(self, batches: int) -> Sequence[int]:
-        """This worker's share of `batches` batches, if members stay the same: those of whole ranks, if it has ranks."""
+        """Return this worker's share of so many batches, if the members stay the same.
+
+        If the script has ranks, the share consists of all batches of some ranks.
+        """
         ranks = self._ranks
         if ranks.are_real:
             return range(ranks.own, batches, ranks.size)
@@ -129,7 +138,10 @@ class BatchAssignment:
 
 @lru_cache(maxsize=1)
 def share_of_rest(own_id: str, computed: Computed, num_batches: int, num_ranks: int) -> list[int]:
-    """A worker ends the ranks that it has begun. Each other rank goes to the worker that has the fewest."""
+    """Return the batches that a worker has still to compute after a redistribution.
+
+    It finishes the ranks that it has begun. Each other rank goes to the worker that has the fewest.
+    """
     begun = {worker_id: {number % num_ranks for number in done} for worker_id, done in computed}
     counts = {worker_id: len(ranks) for worker_id, ranks in begun.items()}
     own_ranks = sorted(begun.get(own_id, ()))

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class Place(NamedTuple):
-    """`precedes_batch`: behind the backward pass of the batch before, or in a hook that runs once in a step."""
+    """The round in which a collective is called, and whether that is before the work of its batch.
+
+    With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
+    """
 
     round: int
     precedes_batch: bool = False
@@ -28,10 +31,12 @@ class Place(NamedTuple):
 
 @dataclass(slots=True)
 class OpenBatch:
-    """Attributes:
-    is_own: the other ranks need its values. Otherwise it repeats a batch, as for a check.
-    has_begun: the script has come to its work.
-    is_cut_short: it has left out its backward pass.
+    """The batch that the script is computing, with the collectives that it has called so far.
+
+    Attributes:
+        is_own: the other ranks need its values. Otherwise it repeats a batch, as for a check.
+        has_begun: the script has come to its work.
+        is_cut_short: it has left out its backward pass.
     """
 
     number: int
@@ -42,11 +47,13 @@ class OpenBatch:
 
 
 class BatchCollectives:
-    """Attributes:
-    size: the world size, once all workers know that batches call collectives; 0 before.
-    were_imitated: in the release that has written the checkpoint of this run.
-    has_called: the present batch has.
-    has_guessed: a batch of the present pass has got a guess.
+    """Answers the collectives in a step's batches, and decides whether wrong guesses need a further pass.
+
+    Attributes:
+        size: the world size, once all workers know that batches call collectives; 0 before.
+        were_imitated: the release that has written the checkpoint of this run only imitated these collectives.
+        has_called: the present batch has called a collective.
+        has_guessed: a batch of the present pass has got a guess.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -72,11 +79,12 @@ class BatchCollectives:
 
     @property
     def row_size(self) -> int:
-        """See `Script.begin_pass`."""
+        """The number of batches in a row of which the script sees only one; see `Script.begin_pass`."""
         return self.size if self._are_of_script else 1
 
     @contextmanager
     def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
+        """Answer the collectives of this batch within the context, and keep its calls for `review` if it `is_own`."""
         self._batch = batch = OpenBatch(number, is_own)
         try:
             yield
@@ -89,7 +97,11 @@ class BatchCollectives:
             )
 
     def begin_work(self) -> None:
-        """The script comes to what it does for each batch. What it makes of guesses is to leave no trace."""
+        """Record that the script has come to what it does for each batch.
+
+        Before the first work that may get guesses, its variables are saved, so that what it makes of them leaves no
+        trace.
+        """
         if self._batch is None:
             return
         self._batch.has_begun = True
@@ -112,13 +124,19 @@ class BatchCollectives:
         )
 
     def cut_short(self) -> bool:
-        """Leave out the present batch's backward pass, unless it has called no collective."""
+        """Return whether the present batch may leave out its backward pass, and record that it does.
+
+        It may only if it has called a collective.
+        """
         assert self._batch is not None
         self._batch.is_cut_short = self.has_called
         return self.has_called
 
     def begin_anew(self, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
-        """The batches are computed again; with what `review` has returned, if that is the reason."""
+        """Forget the calls of this pass, as its batches are computed again.
+
+        `knowledge` is what `review` has returned, if a wrong guess is the reason.
+        """
         self._forget_calls()
         self._is_repeated = True
         if knowledge is None:
@@ -127,7 +145,7 @@ class BatchCollectives:
             self._knowledge |= knowledge
 
     def end_pass(self) -> None:
-        """Its results are the guesses of the next."""
+        """Forget the calls of a finished pass, and keep its results as the guesses of the next."""
         self._forget_calls()
         self._doubt_results()
         self._is_repeated = False
@@ -142,6 +160,7 @@ class BatchCollectives:
         this_worker.guessed_call = ""
 
     def _doubt_results(self) -> None:
+        """Turn all known results into guesses."""
         self._knowledge = {place: Knowledge(known.results) for place, known in self._knowledge.items()}
 
     # -- a call ------------------------------------------------------------------------------------------------
@@ -152,10 +171,14 @@ class BatchCollectives:
         return self._batch is None or not self._batch.has_begun
 
     def note_script_call(self) -> None:
+        """Record that the script's own code has called a collective in a batch, and so may keep its result."""
         self._has_script_called = True
 
     def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
-        """The values of all ranks. None if the call is no part of a batch's work, and the others can't answer it."""
+        """Return the values of all ranks for a collective, which are guesses if they can't be exchanged now.
+
+        Returns None if the call is no part of a batch's work, and the others can't answer it.
+        """
         batch = self._batch
         if batch is None:
             return None
@@ -185,7 +208,7 @@ class BatchCollectives:
         return self._knowledge.get(place, Knowledge())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
-        """Whether every rank has a worker that comes to the same call; real ranks wait for theirs."""
+        """Return whether every rank has a worker that comes to the same call. Real ranks wait for a missing one."""
         loop = self._loop
         assignment = loop.assignment
         if batch.has_begun and not batch.is_own:
@@ -204,7 +227,10 @@ class BatchCollectives:
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
     def _exchange(self, place: Place, name: str, value: Any) -> None:
-        """It needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one."""
+        """Try to exchange a collective's values with all ranks, and record the result as certain.
+
+        This needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one.
+        """
         loop = self._loop
         if loop.ranks.missing:
             loop.ranks.wait()
@@ -225,12 +251,16 @@ class BatchCollectives:
     # -- when all batches are computed -------------------------------------------------------------------------
 
     def report(self) -> list[Any] | None:
+        """Return this worker's input to `review`; None if it knows of no collectives in batches."""
         has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
         size = self.size or self._own_size
         return [size, self._has_script_called, has_guesses, self._has_results] if size else None
 
     def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
-        """Collective; raises PeerLost. What the next pass knows, if a guess of this one was wrong."""
+        """Check the guesses of this pass, and return what the next pass knows if one is needed; otherwise None.
+
+        Collective; raises PeerLost.
+        """
         if not any(reports):
             return None
         sizes, of_script, guessed, _ = zip(*filter(None, reports), strict=True)
@@ -250,6 +280,7 @@ class BatchCollectives:
         self._are_of_script |= are_of_script
 
     def _settle_rounds(self) -> dict[Place, Knowledge]:
+        """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
         loop = self._loop
         own = {
             number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
@@ -267,14 +298,17 @@ class BatchCollectives:
     # -- members come and go -----------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
-        """For the other members in a recovery, and for new ones."""
+        """Return what new members, and the other members in a recovery, must know about these collectives."""
         return [self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
 
     def load(self, state: Sequence[Any]) -> None:
         self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
 
     def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
-        """Given their `state`. Unless ranks wait, they may be at any batches now, and know different results."""
+        """Merge the `state` of all members after a failure.
+
+        Unless ranks wait, the members may be at any batches and know different results, so these become guesses.
+        """
         for size, are_of_script, has_guessed_wrong, _ in of_members:
             self._learn(size, are_of_script)
             self._has_guessed_wrong |= has_guessed_wrong
@@ -283,7 +317,7 @@ class BatchCollectives:
             self._doubt_results()
 
     def log(self) -> list[Any]:
-        """The results of the present pass, for a real rank that lacks some."""
+        """Return the certain results of the present pass, for a real rank that lacks some."""
         settled = ((place, known.results[: known.settled]) for place, known in self._knowledge.items())
         return [[*place, *result] for place, results in settled for result in results]
 
@@ -295,5 +329,5 @@ class BatchCollectives:
 
 
 def have_all_results(reports: Sequence[Any]) -> bool:
-    """Whether batches that were repeated for a check have had the true values of other ranks, if they needed any."""
+    """Return whether batches that were repeated for a check had the true values of other ranks, if they needed any."""
     return all(report[-1] for report in reports if report)

@@ -1,4 +1,4 @@
-"""Where all workers of a loop meet: at the start of a training, between two steps, and at the end."""
+"""The places where all workers of a loop meet: at the start of a training, between two steps, and at the end."""
 
 import sys
 from collections.abc import Callable
@@ -38,7 +38,7 @@ ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the res
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BetweenTrainings:
-    """What outlasts the trainings of a script."""
+    """The objects that pass from one training of a script to the next."""
 
     replay: Replay
     changes: Changes
@@ -47,9 +47,12 @@ class BetweenTrainings:
 
 
 class Boundaries:
-    """Attributes:
-    is_between_steps: the script asks for a step, and the workers have not agreed on who computes it.
-    is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks out.
+    """Runs the workers' meetings at the start and end of a training, and between steps, where members change.
+
+    Attributes:
+        is_between_steps: the script asks for a step, and the workers have not agreed on who computes it.
+        is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks
+            out.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -85,7 +88,10 @@ class Boundaries:
             self._begins_later_training = self._loop.engine.computes_alone
 
     def _meet_for_training(self) -> int:
-        """All members with the state begin a later training; returns the loop that it goes on from."""
+        """Begin a later training on all members with the state, and return the index of the loop that it goes on from.
+
+        Raises WorkersDiffer if they begin it with different values.
+        """
         loop = self._loop
         workers = self._workers
         training = f"training {self._member.training_index + 1}"
@@ -108,7 +114,10 @@ class Boundaries:
         return loop_index
 
     def _start_training(self) -> None:
-        """On the first worker; on all together if each has its own shard of the model."""
+        """Start the training from a checkpoint or from the script's state.
+
+        Only the first worker does so, or all together if each has its own shard of the model.
+        """
         if not self._loop.engine.computes_alone or (self._workers.is_first and not self._has_started_training):
             checkpoints.try_folders(self._loop, None if self._loop.engine.computes_alone else self._workers.group)
             self._workers.loop_index = checkpoints.start_training(self._loop)
@@ -156,7 +165,10 @@ class Boundaries:
             checkpoints.save_step(self._loop)
 
     def after_steps(self) -> None:
-        """The code after a loop needs a main worker and whole model-parallel groups, too: wait for what has failed."""
+        """Wait behind a loop's last step for the replacements that the code after it needs.
+
+        That code needs a main worker and complete model-parallel groups, too.
+        """
         loop = self._loop
 
         def decide(are_new_members_ready: bool) -> bool:
@@ -187,7 +199,7 @@ class Boundaries:
                     return
 
     def _have_others_gone_on(self, *, is_last: bool) -> bool:
-        """Recover from a failure in an exchange; true if others have completed it, and found nothing to do.
+        """Recover from a failure in an exchange, and return whether others have completed it and found nothing to do.
 
         Those that share a model come back from their next step; but after the last one of a loop they don't.
         """
@@ -200,7 +212,11 @@ class Boundaries:
         return True
 
     def _exchange_reports(self, activity: str) -> bool:
-        """Returns whether all new members are ready to be met."""
+        """Exchange the workers' reports at a boundary, act on them, and return whether all new members are ready.
+
+        The reports carry the ranks' variables, the main worker's values, and whether an inspection is due. Collective;
+        raises PeerLost.
+        """
         loop = self._loop
         workers = self._workers
         activity += f" after step {self._member.step}"
@@ -266,11 +282,15 @@ class Boundaries:
 
     @property
     def _has_new_members(self) -> bool:
+        """Whether some members lack the state and could be admitted."""
         admissible = self._loop.ranks.admissible(self._member.world().members)
         return not {*self._workers.ids}.issuperset(self._loop.engine.able_to_compute(admissible))
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
-        """Make one change; true if none was to be made, and all agree on that."""
+        """Make one change of the members, or wait a moment for one.
+
+        Returns True if none was to be made, and all agree on that.
+        """
         member = self._member
         workers = self._workers
         engine = self._loop.engine
@@ -300,7 +320,10 @@ class Boundaries:
         return False
 
     def _awaits_ranks(self) -> bool:
-        """Collective."""
+        """Return whether the job must go on waiting for missing ranks. Collective.
+
+        If the wait is in vain, the job goes on without them, or saves and ends if a collective may steer its training.
+        """
         loop = self._loop
         if reason := self._why_ranks_are_needed():
             review = loop.waiting.review(reason, is_coming=self.is_replacement_coming)
@@ -317,7 +340,10 @@ class Boundaries:
         return False
 
     def _why_ranks_are_needed(self) -> str:
-        """A framework's survivors take over at once; but the script may count on all ranks after its last step."""
+        """Return why the job must wait here for missing ranks; empty if it needn't.
+
+        A framework's survivors take over at once, but the script may count on all ranks after its last step.
+        """
         loop = self._loop
         if not self.lacks_ranks:
             return ""
@@ -338,11 +364,14 @@ class Boundaries:
 
     @property
     def lacks_ranks(self) -> bool:
-        """Of the script's world size, unless the job was started with fewer workers."""
+        """Whether the job has fewer workers than the script's world size, although it was started with enough."""
         return len(self._workers.ids) < self._loop.corrections.workers <= launched_workers()
 
     def _end_script(self) -> NoReturn:
-        """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
+        """End the script of a worker that has left the job.
+
+        If Ctrl-C has stopped the job, this raises Interrupted, so that the script may still save its unsharded model.
+        """
         member = self._member
         if member.has_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
             member.has_finished = True
@@ -352,7 +381,10 @@ class Boundaries:
     # -- the end -----------------------------------------------------------------------------------------------
 
     def end_training(self, *, is_early: bool) -> None:
-        """End together with all others. `is_early`: the script has left its loop before the last step."""
+        """End the training together with all other workers, after a last checkpoint.
+
+        `is_early`: the script has left its loop before the last step.
+        """
         member = self._member
         try:
             self._until_agreed("has ended its training", self._save_last)
@@ -378,7 +410,7 @@ class Boundaries:
         return self._workers.agree()
 
     def stay_for_next_training(self) -> None:
-        """The training is over, and this process stays in the job for a further one."""
+        """Keep this process in the job after its training has ended, as a further one may follow."""
         member = self._member
         loop = self._loop
         workers = self._workers

@@ -38,7 +38,7 @@ RULES = (FIRST, MEAN, SUM)
 
 
 class FirstBatch(NamedTuple):
-    """What the first batch of a step has left, by number.
+    """The buffer values that the first batch of a step has left, by number.
 
     Attributes:
         buffers: those that are no statistics; the numbers behind these are of parameters that forward() updates.
@@ -50,7 +50,10 @@ class FirstBatch(NamedTuple):
 
 
 def rules_by_buffer(modules: Sequence[nn.Module], rules: Mapping[str, str]) -> dict[BufferRef, str]:
-    """The rule of each buffer that the script has named, see `Job.keep`; raises ConfigError for one that can't hold."""
+    """Return the rule of each buffer that the script has named; see `Job.keep`.
+
+    Raises ConfigError for a rule that can't hold.
+    """
     named = [
         (f"{path}.{name}".removeprefix("."), (owner, name))
         for module in modules
@@ -123,6 +126,7 @@ class Buffers:
         return not present.is_cpu or not torch.equal(present, start_value)
 
     def begin(self) -> None:
+        """Record the present values of the buffers as those with which every batch of the pass starts."""
         for statistics in self._statistics:
             statistics.begin()
         self._embeddings.begin()
@@ -146,7 +150,7 @@ class Buffers:
         self.of_first_batch = FirstBatch({}, {})
 
     def pending_reads(self) -> list[PendingRead]:
-        """What the host must read from a device before `has_moved`, `own_sums` and `of_first_batch` are used."""
+        """Return what the host must read from a device before `has_moved`, `own_sums` and `of_first_batch` are used."""
         others = [
             (buffer, partial(self.of_first_batch.buffers.__setitem__, index))
             for index, buffer in self.of_first_batch.buffers.items()
@@ -156,6 +160,7 @@ class Buffers:
 
     @property
     def has_moved(self) -> bool:
+        """Whether a batch of this worker has changed statistics, or renormalised rows of an embedding."""
         return any(statistics.has_moved for statistics in self._statistics) or self._embeddings.has_moved
 
     @torch.no_grad()
@@ -186,13 +191,17 @@ class Buffers:
             self._versions[index] = start_tensor._version
 
     def own_sums(self) -> torch.Tensor:
+        """Return this worker's sums of statistics and counts of renormalised rows, as one tensor to all-reduce."""
         return torch.cat(
             [*(statistics.total_on_host.view(-1) for statistics in self._statistics), *self._embeddings.row_counts]
         )
 
     @torch.no_grad()
     def commit(self, total: torch.Tensor | None, batches: int, first: FirstBatch) -> None:
-        """Set the buffers to the step's result; `total`: of all workers' `own_sums`, None if nothing has changed."""
+        """Set the buffers to the step's result.
+
+        `total` is the sum of all workers' `own_sums`, or None if nothing has changed.
+        """
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self._statistics]
             parts = total.split([*sizes, *map(len, self._embeddings.row_counts)])
@@ -231,6 +240,7 @@ class Buffers:
             digests.add(SMALL_KEY, ((0, values.numel()),), {str(values.dtype): values})
 
     def digest(self, results: Mapping[Any, int]) -> int:
+        """Return one digest of all buffers, given the results of `add_digests`."""
         self._large_digests |= {
             key[1]: value for key, value in results.items() if isinstance(key, tuple) and key[0] == LARGE_ELEMENTS
         }
@@ -240,7 +250,7 @@ class Buffers:
         return [_tensor_of(ref) for ref in self._all_refs]
 
     def start_values(self) -> list[torch.Tensor | None]:
-        """As `values`, as every batch of the present pass finds them."""
+        """Return the buffers in the order of `values`, as every batch of the present pass finds them."""
         return [
             *(value for statistics in self._statistics for value in statistics.start_tensors()),
             *self._start_values,
@@ -307,6 +317,7 @@ class Statistics:
         return [(self.has_moved, take), (self.total, partial(setattr, self, "total_on_host"))]
 
     def end_batch(self, *, counts: bool) -> None:
+        """Add the statistics that a batch has left to the total if it `counts`, and restore their start values."""
         present = self._flat()
         moved = not torch.equal(present, self.start_values) if present.is_cpu else (present != self.start_values).any()
         if counts:
@@ -355,12 +366,14 @@ class Counts(Statistics):
         return present - self.start_values
 
     def commit(self, total: torch.Tensor, batches: int) -> None:
+        """Add to the buffers what all batches of the step have added."""
         high, low = copy_to_device(total, self.start_values.device).double()
         self.start_values = self.start_values + (high / HIGH_SCALE + low / LOW_SCALE)
         self._put_back()
 
 
 def _rule_in_norm(ref: BufferRef) -> str:
+    """Return the default rule for a norm layer's buffer: the mean for floating-point ones, else the first batch's."""
     buffer = _tensor_of(ref)
     return MEAN if buffer is not None and buffer.is_floating_point() else FIRST
 
@@ -371,6 +384,7 @@ def _tensor_of(ref: BufferRef) -> torch.Tensor | None:
 
 
 def _to_fixed_point(values: torch.Tensor) -> torch.Tensor:
+    """Return the high and low fixed-point parts of values as a (2, n) int64 tensor, whose sums are exact."""
     wide = values.double()
     high = torch.round(wide * HIGH_SCALE)
     return torch.stack([high, torch.round((wide - high / HIGH_SCALE) * LOW_SCALE)]).long()

@@ -17,7 +17,7 @@ Attributes = Mapping[str, Any]
 
 
 def is_cache(owner: nn.Module, name: str, before: torch.Tensor | None) -> bool:
-    """`before`: the buffer that a batch has found under this name."""
+    """Return whether a batch has replaced this buffer as a cache. `before` is the buffer that the batch has found."""
     after = owner._buffers[name]
     if before is None or after is None or before is after:
         return before is not after
@@ -25,15 +25,17 @@ def is_cache(owner: nn.Module, name: str, before: torch.Tensor | None) -> bool:
 
 
 class CacheAttributes:
+    """Undoes a batch's changes to the plain attributes of modules whose caches it has replaced."""
+
     def __init__(self, owners: Iterable[nn.Module]) -> None:
         self._at_start: dict[nn.Module, Attributes] = {owner: {} for owner in owners}
 
     def begin(self) -> None:
-        """Every batch of a pass is to find the attributes as they are now."""
+        """Record the attributes as they are now, which is how every batch of the pass is to find them."""
         self._at_start = {owner: vars(owner).copy() for owner in self._at_start}
 
     def put_back(self, owner: nn.Module) -> Attributes:
-        """A batch has replaced a cache of this module; returns the attributes that it has set."""
+        """Restore the attributes of a module whose cache a batch has replaced, and return the batch's values."""
         attributes = vars(owner)
         at_start = self._at_start[owner]
         changed = {
@@ -50,5 +52,8 @@ class CacheAttributes:
 
 
 def _is_plain(value: Any) -> bool:
-    """Results of the batch aren't, which a module may keep for its script."""
+    """Return whether a value is of a plain type, or a tensor that needs no gradient.
+
+    Results of the batch, which a module may keep for its script, are not.
+    """
     return type(value) in PLAIN or (type(value) is torch.Tensor and not value.requires_grad)

@@ -20,8 +20,10 @@ Gradients = dict[int, torch.Tensor]  # by the number of a kept parameter
 
 
 class CarriedGradients:
-    """Attributes:
-    is_on: the script has left the gradients of a step unused. Until then each step begins without any.
+    """The gradients that a script leaves in `.grad` from one step to the next.
+
+    Attributes:
+        is_on: the script has left the gradients of a step unused. Until then each step begins without any.
     """
 
     def __init__(self, member: Member, kept: Kept, replay: Replay, status: LoopStatus) -> None:
@@ -40,10 +42,11 @@ class CarriedGradients:
         return {number: parameter.grad for number, parameter in parameters if parameter.grad is not None}
 
     def _watch(self) -> None:
+        """Record the present gradients and their versions, so that `are_edited` finds the script's changes."""
         self._watched = {number: (gradient, gradient._version) for number, gradient in self._present().items()}
 
     def show(self) -> None:
-        """The script's code follows, up to its next backward pass."""
+        """Put the carried gradients into `.grad` for the script's code, which runs up to its next backward pass."""
         if self._are_shown:
             return
         self._are_shown = True
@@ -58,7 +61,7 @@ class CarriedGradients:
         self._watch()
 
     def hide(self) -> None:
-        """Take what the script has left of them."""
+        """Take what the script has left of the carried gradients out of `.grad`, and put back what `show` displaced."""
         if self._are_shown and self.is_on:
             self._hidden = self._present()
             displaced = dict(enumerate(self._displaced))
@@ -69,7 +72,7 @@ class CarriedGradients:
         self._watched = {}
 
     def add(self) -> None:
-        """The gradients of a step's batches are reduced. The earlier ones stay until the step counts."""
+        """Add the carried gradients to the reduced ones of a step. The carried ones stay until the step counts."""
         if self._replay.is_on:
             return
         parameters = self._kept.parameters() if self._hidden else []
@@ -83,7 +86,7 @@ class CarriedGradients:
             self._watch()
 
     def are_edited(self) -> bool:
-        """Whether the script has done more to them than to zero some, since it has got them."""
+        """Return whether the script has done more to the gradients than to zero some, since it has got them."""
         return any(bool(gradient.any()) for gradient in self._changed())
 
     def _changed(self) -> Iterator[torch.Tensor]:
@@ -93,7 +96,10 @@ class CarriedGradients:
                 yield gradient.coalesce().values() if gradient.is_sparse else gradient
 
     def end_step(self, *, is_unused: bool) -> None:
-        """The script's code of a step has run. They are copied, as the next reduction may use their memory."""
+        """Carry over the gradients that the script's code of a step has left in `.grad`.
+
+        They are copied, as the next reduction may use their memory.
+        """
         self._watched = {}
         if self._replay.is_on or not (self.is_on or is_unused):
             return
@@ -103,7 +109,10 @@ class CarriedGradients:
             parameter.grad = None
 
     def state(self, *, is_used: bool) -> dict[str, Gradients]:
-        """`is_used`: an update within the present step has used the earlier ones."""
+        """Return the carried gradients as entries for the state of the loop.
+
+        `is_used`: an update within the present step has used the earlier ones.
+        """
         if not self.is_on:
             return {}
         if self._are_shown:

@@ -36,6 +36,7 @@ class RenormalizedEmbeddings:
         self.row_counts = [torch.zeros(len(weight), dtype=torch.int64) for weight in self._start_values]
 
     def end_batch(self, *, counts: bool) -> None:
+        """Undo a batch's renormalisation of rows, and count those rows if the batch `counts`."""
         for layer, start_value, rows in zip(self._layers, self._start_values, self.row_counts, strict=True):
             changed = max_norm.changed_rows(layer.weight, start_value)
             if changed.any():
@@ -84,7 +85,10 @@ class ForwardUpdatedParameters:
         self.begin()
 
     def _write_marks(self) -> list[tuple[int, int]]:
-        """Tell which parameters were written to, or have got other memory, as the first use may bring about."""
+        """Return each parameter's version and address, which change when it is written to or gets other memory.
+
+        A parameter's first use may give it other memory.
+        """
         return [(parameter._version, parameter.data_ptr() if self._copies_fit else 0) for parameter in self._names]
 
     def begin(self) -> None:
@@ -129,6 +133,7 @@ class ForwardUpdatedParameters:
         self._marks_before = self._write_marks()
 
     def commit(self, first: Sequence[torch.Tensor]) -> None:
+        """Set the parameters to their values after the step's first batch, if there are such values."""
         if first:
             self._are_moving = True
             self._set(first)

@@ -1,4 +1,4 @@
-"""When a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
+"""Decides when a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -47,6 +47,7 @@ COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some o
 
 
 def save_if_due(loop: "Loop") -> None:
+    """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
     loop.verification.record(is_noisy=loop.gradients.is_noisy)
     if not loop.member.checkpoints.is_due(loop.member.step):
         return
@@ -55,7 +56,10 @@ def save_if_due(loop: "Loop") -> None:
 
 
 def save_step(loop: "Loop") -> None:
-    """A missing rank has not ended the step, so the checkpoint waits for its replacement."""
+    """Save a checkpoint of the last step, on all workers with the state.
+
+    A missing rank has not ended the step, so the checkpoint is then put off until its replacement has joined.
+    """
 
     def attempt() -> None:
         loop.ranks.owes_checkpoint = bool(loop.ranks.missing)
@@ -70,7 +74,7 @@ def save_step(loop: "Loop") -> None:
 
 
 def save_last(loop: "Loop") -> None:
-    """No further step follows: save the state, if checkpoints are on and it is not saved."""
+    """Save the state when no further step follows, if checkpoints are on and it is not saved yet."""
     if loop.member.checkpoints.is_unsaved(loop.member.step, loop.workers.group, loop.saver.timeout_s):
         _save_now(loop)
     loop.member.ownership.check()
@@ -84,6 +88,7 @@ def _save_now(loop: "Loop") -> None:
 
 
 def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
+    """Gather the ranks' variables and the state, and call `write` on the workers that write checkpoints. Collective."""
     if loop.ranks.are_several and not loop.ranks.is_waiting:
         loop.ranks.snapshots.collect()
     loop.ranks.sharded.collect()
@@ -94,13 +99,16 @@ def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
 
 
 def try_folders(loop: "Loop", group: Group | None) -> None:
-    """Before a training begins, on all members of the group."""
+    """Test the folders that the job will write to, before a training begins.
+
+    All members of the group call this; raises ConfigError.
+    """
     writes = loop.workers.has_state and loop.engine.writes_checkpoints and loop.saver.has_part
     loop.member.folder_trial.run(group, writes=writes)
 
 
 def start_training(loop: "Loop") -> int:
-    """No member has the state, and this one begins: read a checkpoint, or keep the script's initial state.
+    """Begin a training in which no member has the state: read a checkpoint, or keep the script's initial state.
 
     Returns the index of the loop that the state belongs to.
     """
@@ -125,13 +133,19 @@ def start_training(loop: "Loop") -> int:
 
 
 def loop_to_resume(loop: "Loop") -> int:
-    """The index of the loop whose checkpoint the training will resume from; 0 for none. The data isn't known yet."""
+    """Return the index of the loop whose checkpoint the training will resume from, or 0 if there is none.
+
+    The data isn't known yet at this point.
+    """
     origin = _origin_by_model(loop, loop.saver.damage_of)
     return 0 if origin is None else kept_file.loop_index_of(origin)
 
 
 def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
-    """What the data may depend on; see `start_seed`. The first worker reports a checkpoint that can't be used."""
+    """Return what the data may depend on (see `start_seed`) from the checkpoint that the run will resume from.
+
+    It is empty if there is none, or if it can't be used; the first worker reports such a checkpoint.
+    """
     with suppress(ElasWaveError, OSError):
         if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
             return folders.read_manifest(origin).scalars
@@ -139,6 +153,7 @@ def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
 
 
 def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
+    """Return the checkpoint to resume from, or None. With `auto`, the model identifies it, and the data doesn't."""
     member = loop.member
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     if wanted != folders.AUTO:
@@ -155,7 +170,7 @@ def _has_model(manifest: Manifest, kept: Kept) -> bool:
 
 
 class StateSaver:
-    """Gives the whole state, which this worker has, to the job's checkpoints.
+    """Writes the unsharded state, which this worker has, to the job's checkpoints, and reads it to resume.
 
     Attributes:
         informs_user: this worker tells the user for all from which one they resume.
@@ -173,21 +188,24 @@ class StateSaver:
 
     @property
     def step(self) -> int:
-        """Of the state that would be written now."""
+        """The step of the state that would be written now."""
         return self._member.step
 
     @property
     def has_part(self) -> bool:
-        """False if other workers write all that this one has."""
+        """Whether this worker has a part of the state that no other worker writes."""
         return True
 
     @property
     def timeout_s(self) -> float:
-        """For one checkpoint; the others wait twice as long for this worker."""
+        """The time limit for one checkpoint. The others wait twice as long for this worker."""
         return self._member.config.elasticity.collective_timeout_s / 2
 
     def write_last_step(self) -> None:
-        """Unless that was done; a full disk or an unstorable state ends no training."""
+        """Write a checkpoint of the last step, unless that was done.
+
+        A full disk or a state that can't be stored doesn't end the training.
+        """
         step = self._member.step
         self.wait()
         if self._checkpoints.saved_step != step:
@@ -235,7 +253,7 @@ class StateSaver:
             checkpoints.start_writing(step, self._snapshot(digest))
 
     def _snapshot(self, digest: str) -> Content:
-        """The state as it is now.
+        """Copy the present state, and return a function that writes the copy to a path.
 
         The copy is made on the device, as far as the training never needs that memory, so that the next step neither
         waits for the host's copy nor changes it.
@@ -257,7 +275,7 @@ class StateSaver:
         return write_copy
 
     def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
-        """Copies tensors on their device while it has unused memory, and the others to the host."""
+        """Return a function that copies a tensor on its device while that has unused memory, and else to the host."""
         member = self._member
         free_bytes = COPIES_SHARE * never_used_memory(self._device)
 
@@ -276,7 +294,7 @@ class StateSaver:
         return copy_of
 
     def report(self) -> list[Any]:
-        """For the other members, in every step: a `SaveReport` for each series of checkpoints."""
+        """Return a `SaveReport` for each series of checkpoints, which the other members get in every step."""
         return [self._checkpoints.save_report()]
 
     def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
@@ -299,9 +317,9 @@ class StateSaver:
         )
 
     def resume(self, script_seed: int, readers: Group | None, *, is_reviewed: bool = False) -> Mapping[str, Any] | None:
-        """The state to go back to, or that the config tells the run to resume from; `script_seed`: of torch.
+        """Read the state that a restart goes back to, or that the config says to resume from; None if there is none.
 
-        `readers`: all that call this, if others do.
+        `script_seed` is the seed that the script has given to torch. `readers` are all that call this, if others do.
         """
         member = self._member
         wanted = member.restart.checkpoint or member.config.checkpoint.resume
@@ -337,9 +355,10 @@ class StateSaver:
         return kept_file.read(folder)
 
     def _why_other_training(self, script_seed: int, manifest: Manifest) -> str:
-        """A checkpoint may have more models, from a later loop.
+        """Return why a checkpoint belongs to another training; empty if it fits.
 
-        Some scripts have a new seed whenever they start, so only a training that has done its last step is told by it.
+        A checkpoint may have more models, from a later loop. Some scripts have a new seed whenever they start, so the
+        seed tells only a training that has done its last step from another.
         """
         same_model = _has_model(manifest, self._kept)
         settings = self._settings(script_seed)

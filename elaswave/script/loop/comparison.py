@@ -49,7 +49,10 @@ class StateComparison:
         self._buffers = buffers
 
     def check_first_batches(self, batches: Batches, first_epoch: int) -> None:
-        """Of iterable data. Data with indices was compared when the workers joined."""
+        """Raise NotElastic if iterable data gives the workers different first batches. Collective.
+
+        Data with indices was compared when the workers joined.
+        """
         if batches.stream is None:
             return
         digest = batches.digest_at((first_epoch, 0))
@@ -58,6 +61,7 @@ class StateComparison:
             raise NotElastic("the dataset", type(batches.loader.dataset).__name__, reason, "leave that to elaswave")
 
     def begin(self) -> None:
+        """Start the digests of buffers and of parameters outside the weights' digest, if there are several workers."""
         self._digests = Digests(self._workers.read)
         if len(self._workers.ids) > 1:
             self._kept.add_digests(self._digests)
@@ -67,7 +71,7 @@ class StateComparison:
         return self._digests.pending_reads()
 
     def report(self) -> dict[str, Any]:
-        """What workers compare; a new worker does not know the digest of its weights in its first step."""
+        """Return the digests that the workers compare. A new worker lacks that of its weights in its first step."""
         results = self._digests.results()
         trained = bytes(parameter.requires_grad for parameter in self._kept.parameters())
         return {
@@ -78,7 +82,10 @@ class StateComparison:
         }
 
     def check(self, reports: Sequence[dict[str, Any]]) -> bool:
-        """Check that all workers have the same weights; false if their buffers differ, see `equalize_buffers`."""
+        """Raise an error unless all workers have the same weights, and return whether they have the same buffers.
+
+        If they don't, see `equalize_buffers`.
+        """
         self._is_watched = any(report["watched"] for report in reports)
         weights = {report["weights"] for report in reports} - {""}
         others = {tuple(report["others"]) for report in reports}
@@ -97,7 +104,10 @@ class StateComparison:
         return len({report["buffers"] for report in reports}) == 1
 
     def _other_machines(self) -> str:
-        """A further cause, if there is one: each worker steps its own optimizer."""
+        """Return a sentence for the error if the workers run on different kinds of machines; else nothing. Collective.
+
+        That is a further possible cause, as each worker steps its own optimizer.
+        """
         own_machine = describe_machine(self._member.device)
         machines = [*dict.fromkeys(self._workers.gather("describes its machine", own_machine))]
         if len(machines) == 1:
@@ -105,7 +115,10 @@ class StateComparison:
         return f". Or the optimizer rounds otherwise on another kind of machine: {machines[0]}; but also {machines[1]}"
 
     def _leave_out_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
-        """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
+        """Drop the later members whose state differs, if the oldest members agree with each other.
+
+        Those that differ raise Differs, and the others PeerLost.
+        """
         workers = self._workers
         joined_at = workers.gather("tells when it has joined", workers.agreements_at_joining)
         oldest = min(joined_at)
@@ -121,9 +134,9 @@ class StateComparison:
         workers.group.barrier()  # until those that differ are gone
 
     def find_wrong_update(self, reports: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
-        """The id of the one worker whose optimizer has computed other weights, and the first such parameter.
+        """Return the id of the one worker whose optimizer has computed other weights, and the first such parameter.
 
-        None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
+        Returns None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
         """
         workers = self._workers
         digests = [report["weights"] for report in reports]
@@ -147,6 +160,7 @@ class StateComparison:
         return _readable(self._first_different_key())
 
     def _first_different_key(self) -> str:
+        """Return the key of a parameter that differs from the first worker's on some worker. Collective."""
         workers = self._workers
         own_digests = self._kept.digest_each()
         first = states.broadcast(workers.group, own_digests if workers.is_first else None, 0)
@@ -154,13 +168,13 @@ class StateComparison:
         return next(filter(None, workers.gather("looks for a difference", key)), "0.weights")
 
     def count_writes(self) -> None:
-        """A step's code has run; torch counts how often each tensor is changed in place."""
+        """Record how often the step's code has changed parameters in place, by torch's version counters."""
         versions = sum(parameter._version for parameter in self._kept.parameters())
         self._num_writes = None if self._versions is None else versions - self._versions
         self._versions = versions
 
     def commit(self) -> None:
-        """After the code of a step, share what a worker may have changed alone, as it may be lost.
+        """Equalize the buffers after the code of a step, as a worker may have changed them alone and may then fail.
 
         This takes a message, so it is only done for scripts that have done such a thing before.
         """
@@ -186,12 +200,18 @@ class StateComparison:
                 )
 
     def follow_evaluation(self) -> None:
-        """Collective; raises PeerLost. Ranks that evaluate in train() mode get the buffers of rank 0, as with DDP."""
+        """Give all ranks the buffers of rank 0 after an evaluation, as DDP does for one in train() mode.
+
+        Collective; raises PeerLost.
+        """
         if self._buffers.values() and (difference := self._buffers_of_main("has evaluated")) is not None:
             self._adopt_buffers(difference[0])
 
     def _buffers_of_main(self, activity: str) -> tuple[list[torch.Tensor | None], str] | None:
-        """With the name of one that differs on some worker; None if none does."""
+        """Return the main worker's buffers and the name of one that differs on some worker; None if none does.
+
+        Collective.
+        """
         workers = self._workers
         self._buffers.begin()
         self.begin()

@@ -55,7 +55,7 @@ VALIDATES_BY_RANKS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Corrections:
-    """Those that concern one loop of an adapter.
+    """The framework's rules for one loop of an adapter, and how they differ from those of earlier releases.
 
     Attributes:
         loader: of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
@@ -87,7 +87,10 @@ class Corrections:
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
-        """Empty if the run that has saved this state or position would have continued in the same way."""
+        """Return the line that tells what changes for the run that has saved this state or position.
+
+        It is empty if that run would have continued in the same way.
+        """
         revision = revision_of(saved)
         changes = [*(self.changes if revision < DATA else ()), *(self.world_changes if revision < WORLD else ())]
         if has_zero and revision < ZERO:
@@ -110,11 +113,14 @@ class Corrections:
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
 
     def had_imitated_collectives(self, saved: Mapping[str, Any]) -> bool:
-        """Whether those in the batches of the run that has saved this returned one rank's value for all."""
+        """Return whether collectives in batches returned one rank's value for all, in the run that has saved this."""
         return bool(saved.get("step")) and revision_of(saved) < (RANKS if self.ranks else COLLECTIVES)
 
     def _changes_of_set_epoch(self) -> list[str]:
-        """Earlier releases called that of streams, and no other."""
+        """Return what changes in the calls of the data set's `set_epoch`.
+
+        Earlier releases called that of streams, and no other.
+        """
         if self.loader is None or not hasattr(self.loader.dataset, "set_epoch"):
             return []
         is_called = self.dataset_epoch is not None
@@ -124,24 +130,30 @@ class Corrections:
 
 
 def marks(first_epoch: int, first_set_epoch: int = 0) -> dict[str, int]:
-    """For a state or a position that is saved now."""
+    """Return the entries that tell by which rules a state or a position that is saved now was trained."""
     return {KEY: first_epoch, SET_EPOCH_KEY: first_set_epoch, REVISION_KEY: NEWEST}
 
 
 def revision_of(saved: Mapping[str, Any]) -> int:
+    """Return the revision of the rules by which a saved state or position was trained."""
     return saved.get(REVISION_KEY, DATA) if KEY in saved else 0
 
 
 def saw_one_process(saved: Mapping[str, Any] | None, workers: int) -> bool:
-    """Whether the script has trained with a world size of 1, and now sees a larger one."""
+    """Return whether the script has trained with a world size of 1, and now sees a larger one."""
     return bool(saved and saved["step"] and workers > 1 and revision_of(saved) < WORLD)
 
 
 def unknown_size(size: int | None, doubt: str = "isn't stored") -> str:
+    """Return the warning for an older checkpoint whose batch size isn't certain."""
     return UNKNOWN_SIZE.format(doubt=doubt, size=size or "the script's batches")
 
 
 def first_corrected_epoch(saved: Mapping[str, Any], key: str = KEY) -> int:
+    """Return the first epoch in which a saved run follows the framework's rule that `key` names.
+
+    A run from before that rule follows it from its next whole epoch on.
+    """
     if key in saved:
         return saved[key]
     if saved.get("place") is None:  # the oldest ones name no epoch, so theirs keep their order for good

@@ -29,6 +29,8 @@ PLAIN_VALUES = (int, float, complex, str, torch.dtype)
 
 
 class Operand(NamedTuple):
+    """A tensor that an operation has read, or a gradient: the digest of its values, and the call that wrote it."""
+
     digest: str | None
     writer: "Call | None"  # the last one that wrote its memory; None if that was not in this batch
 
@@ -45,9 +47,11 @@ class Call:
 
 
 class DataFlow(RecordingMode):
-    """Attributes:
-    gradients: in the order in which they have reached parameters.
-    reads: results that the script could see as numbers, by their digest.
+    """Records one computation of a batch as a graph of torch's operations.
+
+    Attributes:
+        gradients: in the order in which they have reached parameters.
+        reads: results that the script could see as numbers, by their digest.
     """
 
     supports_higher_order_operators = True  # such as flex attention
@@ -105,7 +109,10 @@ class DataFlow(RecordingMode):
         return Operand(digest_of_values(tensor), self._writers.get(tensor.untyped_storage()))
 
     def _watch_parameters(self, args: Any) -> None:
-        """As they are used: a sharded model computes with other parameters than its optimizer has."""
+        """Register a gradient hook on each parameter among an operation's arguments.
+
+        They are found as they are used, since a sharded model computes with other parameters than its optimizer has.
+        """
         for leaf in tree_leaves(args):
             if isinstance(leaf, nn.Parameter) and leaf.requires_grad and id(leaf) not in self._hooks:
                 self._hooks[id(leaf)] = leaf.register_hook(self._note_gradient)
@@ -133,14 +140,20 @@ def _signature_of(value: Any) -> Any:
 
 
 def find_carried_state(first: DataFlow, second: DataFlow) -> str:
-    """The first operation by which something from outside of the batch has changed a gradient; empty if none has."""
+    """Describe the first operation by which something from outside of the batch has changed a gradient.
+
+    The result is empty if nothing has.
+    """
     entries = _entries_of_state(_writers_of_differences(first.gradients, second.gradients))
     entry = min(entries, key=lambda call: call.number, default=None)
     return entry.description if entry is not None and entry.number <= _first_read_of_noise(first, second) else ""
 
 
 def _first_read_of_noise(first: DataFlow, second: DataFlow) -> float:
-    """From this call on, other numbers and operations prove nothing: they may follow from a noisy count of tokens."""
+    """Return the number of the first call at which the host has read a noisy value, or infinity.
+
+    From this call on, other numbers and operations prove nothing: they may follow from a noisy count of tokens.
+    """
     only_in_first = (call for digest, call in first.reads.items() if digest not in second.reads)
     only_in_second = (call for digest, call in second.reads.items() if digest not in first.reads)
     for old, new in zip(only_in_first, only_in_second, strict=False):
@@ -157,7 +170,7 @@ def _writers_of_differences(first: Sequence[Operand], second: Sequence[Operand])
 
 
 def _entries_of_state(ends: Iterable[Writers]) -> Iterator[Call]:
-    """The calls of the second computation that lead to these ends, and differ by something from outside."""
+    """Yield the calls of the second computation that lead to these ends, and differ by something from outside."""
     pending = [*ends]
     visited = set[Call]()
     while pending:

@@ -26,7 +26,9 @@ Result = TypeVar("Result")
 
 
 class LoopEngine(Engine):
-    """Decides where the state of a loop lies, and how it outlives a loss. It has the loop, which does the rest.
+    """The base of the engines for a script's own loop, which decide where the state lies and how it survives a failure.
+
+    An engine has the loop, which does the rest.
 
     An engine gives its loop `assignment`, `gradients` and `saver` when it is made.
 
@@ -80,7 +82,7 @@ class LoopEngine(Engine):
             self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
 
     def release(self) -> None:
-        """Nothing needs to be interrupted; but the job may have ended."""
+        """Raise Dismissed if the job has ended. Nothing needs to be interrupted in a loop."""
         if self.member.client.newest_view.finished:
             raise Dismissed("the job was done before this worker could take part")
 
@@ -94,7 +96,7 @@ class LoopEngine(Engine):
         return self.loop.workers.group
 
     def save(self, timeout_s: float | None = None) -> None:
-        """The job was told to stop: save the state, and let the script do so in its own way."""
+        """Save the state when the job is told to stop, and let the script do so in its own way with `on_stop`."""
         loop = self.loop
         checkpoints.save_last(loop)
         if self.on_stop is not None and loop.workers.is_first:
@@ -111,6 +113,7 @@ class LoopEngine(Engine):
         return self.stop_advice or self.member.checkpoints.stop_message(self.member.step)
 
     def leave(self, member: Member, error: BaseException | None) -> None:
+        """End the job if the script has ended normally, or else report its error, and close the member."""
         try:
             if not is_failure(error):
                 if member.error_at_loop_exit is not None:
@@ -127,7 +130,10 @@ class LoopEngine(Engine):
             member.close()
 
     def may_stem_from_failure(self, error: BaseException | None) -> bool:
-        """Whether the script may have raised it over invalid values; `leave` then lets all workers restart."""
+        """Return whether the script may have raised this error over the invalid values that a failure has left.
+
+        `leave` then lets all workers restart.
+        """
         return False
 
     def close(self) -> None:
@@ -136,7 +142,7 @@ class LoopEngine(Engine):
     # -- for the loop: what the script keeps -------------------------------------------------------------------
 
     def keep(self, thing: Any, copies: int | None) -> None:
-        """See `Job.keep`."""
+        """Add an object to the state of the job; see `Job.keep`."""
         raise NotImplementedError
 
     def share_newly_kept(self) -> None:
@@ -146,11 +152,11 @@ class LoopEngine(Engine):
     # -- for the loop: the state -------------------------------------------------------------------------------
 
     def state_to_send(self) -> dict[str, Any]:
-        """What the first worker sends to new ones, within `whole_state`."""
+        """Return the state that the first worker sends to new ones. It is called within `whole_state`."""
         raise NotImplementedError
 
     def outdated_state(self) -> dict[str, Any]:
-        """Of a new worker: parts of its own `state_to_send`, whose memory takes the state that it receives."""
+        """Return the parts of a new worker's own `state_to_send` whose memory takes the state that it receives."""
         return {}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
@@ -161,11 +167,11 @@ class LoopEngine(Engine):
         raise NotImplementedError
 
     def restoring_variables(self) -> AbstractContextManager[None]:
-        """In this context the script gets the variables of a checkpoint whose state is loaded."""
+        """Return the context in which the script gets the variables of a checkpoint whose state is loaded."""
         return nullcontext()
 
     def whole_state(self) -> AbstractContextManager[None]:
-        """In this context the state can be sent or written; all workers with the state enter it."""
+        """Return a context in which the state can be sent or written. All workers with the state enter it."""
         return nullcontext()
 
     @property
@@ -174,67 +180,76 @@ class LoopEngine(Engine):
         raise NotImplementedError
 
     def digest_weights(self) -> Digests:
-        """Its `total` is the digest of all weights after the last step."""
+        """Return digests whose `total` is the digest of all weights after the last step."""
         raise NotImplementedError
 
     # -- for the loop: the course of a step --------------------------------------------------------------------
 
     def before_loop(self) -> None:
-        """The script has come to a loop, which it may have to replay."""
+        """Prepare for a loop that the script has come to, and that it may have to replay."""
 
     def enter_loop(self, *, is_first_step: bool) -> None:
-        """This worker has the state, and trains from here on; `is_first_step`: so do all others."""
+        """Begin to train in a loop, once this worker has the state. `is_first_step`: all others begin here, too."""
 
     def before_step(self, step: Step) -> None:
-        """The script's code of a step is about to run."""
+        """Prepare for the script's code of a step, which is about to run."""
 
     def before_batches(self) -> None:
-        """This worker is about to compute its batches of a pass, perhaps anew; raises PeerLost."""
+        """Prepare to compute this worker's batches of a pass, perhaps anew. Raises PeerLost."""
 
     def after_batch(self) -> None:
-        """The script has computed a batch: raise PeerLost if a member was lost that took part in it."""
+        """Raise PeerLost if a member has failed that took part in the batch that the script has just computed."""
 
     def pending_reads(self) -> list[PendingRead]:
-        """What `side_reports` need from the device; raises PeerLost."""
+        """Return what `side_reports` need to have read from the device. Raises PeerLost."""
         return []
 
     def side_reports(self) -> list[SideReport]:
-        """What the engine adds to the vote on the batches."""
+        """Return what the engine adds to the reports that the workers exchange after their batches."""
         return []
 
     def confirm_results(self) -> None:
-        """A vote on this worker's batches follows: raise PeerLost if an exchange in them may have failed."""
+        """Raise PeerLost if an exchange in this worker's batches may have failed, before it reports their results."""
 
     def agree(self) -> bool:
-        """All workers have exchanged reports, and go on by them; false if a member was lost, and they don't."""
+        """Agree with all workers to go on by the reports that they have exchanged.
+
+        Returns False if a member has failed, and they don't.
+        """
         return self.loop.workers.agree()
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
-        """The code behind a loop over batches follows; `is_abandoned`: it will run again, as the step will."""
+        """Prepare for the script's code behind a loop over batches.
+
+        `is_abandoned`: that code will run again, as the step will.
+        """
 
     def compute_together(self, work: Callable[[], Result]) -> Result:
         """Run a forward pass that all workers do alike, and that has no other effect; it survives a failure."""
         return work()
 
     def free_gathered_weights(self) -> None:
-        """A loop begins, and the script may have used its model since the last one."""
+        """Free the unsharded weights before a loop, as the script may have used its model since the last one."""
 
     def after_evaluation(self) -> None:
-        """All workers have the results of an evaluation."""
+        """Do the engine's work at the end of an evaluation, once all workers have its results."""
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """An optimizer is about to step."""
+        """Prepare for an optimizer's step, which is about to run."""
 
     # -- for the loop: a step that is committed, but that a failure would still take back ------------------------
 
     @property
     def has_pending_step(self) -> bool:
-        """The same on all members."""
+        """Whether the last step is committed, but a failure would still take it back.
+
+        All members have the same answer.
+        """
         return False
 
     @property
     def num_final_lines(self) -> int:
-        """Of the journal: those before that step."""
+        """The number of the journal's lines that no failure can take back: those before a pending step."""
         return len(self.loop.replay.journal)
 
     def when_counted(self, write_events: Callable[[], None]) -> None:
@@ -242,28 +257,31 @@ class LoopEngine(Engine):
         self.member.recorder.defer(write_events)
 
     def wait_for_pending_step(self) -> None:
-        """Until it counts, as something else than batches follows. Collective; raises PeerLost."""
+        """Wait until the pending step counts, as something other than batches follows. Collective; raises PeerLost."""
 
     def forget_pending_step(self) -> None:
-        """For a last checkpoint after an error: let the script and the journal be as before that step."""
+        """Set the script and the journal back to before the pending step, for a last checkpoint after an error."""
 
     # -- for the loop: members come and go ---------------------------------------------------------------------
 
     def note_loss(self) -> None:
-        """A member was lost while the script computes, which goes on with invalid values."""
+        """Record that a member has failed while the script computes. The script goes on with invalid values."""
 
     def abandon_step(self) -> bool:
-        """A member was lost: whether the present step can't go on, and will be offered again."""
+        """Abandon the present step if it can't go on after a failure, and return whether it is abandoned.
+
+        Such a step will be offered again.
+        """
         return False
 
     def recover_in_step(self) -> bool:
-        """A member was lost while batches were computed: continue with the others; false if the step can't go on."""
+        """Recover from a failure that came while batches were computed, and return whether the step can go on."""
         self.loop.workers.recover()
         return True
 
     @property
     def is_repeating_step(self) -> bool:
-        """Whether the next step is offered again after a loss; new members then wait until it counts."""
+        """Whether the next step is offered again after a failure; new members then wait until it counts."""
         return False
 
     @property
@@ -272,7 +290,7 @@ class LoopEngine(Engine):
         return False
 
     def must_wait_for_workers(self) -> bool:
-        """Between two steps: whether the members are too few to compute the next. Collective."""
+        """Return whether the members are too few to compute the next step. Collective, between two steps."""
         return False
 
     @property
@@ -282,29 +300,33 @@ class LoopEngine(Engine):
 
     @property
     def state_outlives_loss(self) -> bool:
+        """Whether the state would survive the failure of a worker, as a shard does only once it has a snapshot."""
         return True
 
     def layout(self) -> Any:
-        """How the members share a model, as a JSON value; those with the state decide."""
+        """Return how the members share a model, as a JSON value. The members with the state decide."""
         return None
 
     def adopt_layout(self, layout: Any) -> None:
         """Follow the `layout` of the members with the state."""
 
     def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
-        """The members that begin a job with their state; the others receive it."""
+        """Return the initial workers, which begin a job with their own state. The other members receive it."""
         return worker_ids[:1]
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
-        """Those of these workers that can compute together, in the same order."""
+        """Return those of these workers that can compute together, in the same order."""
         return [*worker_ids]
 
     def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
-        """Further groups that the members with the state need."""
+        """Return the further groups that the members with the state need, by name."""
         return {}
 
     def needing_ranks(self, size: int) -> AbstractContextManager[None]:
-        """For code of a script that needs the evaluation shares of all its ranks. Real ranks wait by themselves."""
+        """Return a context for code of a script that needs the evaluation shares of all its ranks.
+
+        Real ranks wait by themselves.
+        """
         return nullcontext()
 
     def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
@@ -316,7 +338,7 @@ class LoopEngine(Engine):
         raise NotImplementedError
 
     def carried_groups(self) -> list[Group]:
-        """Those for which the carrier forms process groups."""
+        """Return the groups for which the collective backend (`carrier`) forms process groups."""
         return [self.loop.workers.group]
 
     @property
@@ -325,10 +347,10 @@ class LoopEngine(Engine):
         return any(not parameter.is_cpu for module in self.loop.kept.modules for parameter in module.parameters())
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
-        """The members with the state may be others; all of them call this."""
+        """Divide the state anew if the members that hold it have changed. All of them call this."""
 
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
-        """Where only some members hold a state, replace those that are lost, or not among `staying`.
+        """Replace the holders of a state that have failed or are not among `staying`, where only some members hold it.
 
         Returns what every member calls once all have finished, if there is anything to do.
         """

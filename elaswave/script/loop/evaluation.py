@@ -46,7 +46,7 @@ class Evaluation(SharedBatches):
 
     @property
     def batch_number(self) -> int:
-        """In the loop over batches: the index of the current one, from 0."""
+        """The index of the current batch, from 0, within the loop over batches."""
         return self._loop.assignment.current
 
     def __iter__(self) -> Iterator[Any]:
@@ -60,7 +60,10 @@ class Evaluation(SharedBatches):
             loop.replay.resume()
 
     def _replayed(self) -> Iterator[Any]:
-        """The first batch, so that the script's variables exist; then the results of the others."""
+        """Yield only the first batch in a replay, and then take the recorded results.
+
+        That batch is computed so that the script's variables exist.
+        """
         loop = self._loop
         replay = self._loop.replay
         if replay.expect(ReplayKind.EVALUATION):
@@ -73,6 +76,7 @@ class Evaluation(SharedBatches):
         replay.resume()
 
     def _shared_out(self) -> Iterator[Any]:
+        """Yield this worker's batches and exchange the results, until each batch counts or the step is abandoned."""
         loop = self._loop
         workers = self._loop.workers
         if loop.status.is_computing:
@@ -129,6 +133,7 @@ class Evaluation(SharedBatches):
 
 
 def share(loop: "Loop", loader: Any) -> Evaluation:
+    """Return an evaluation that divides a loader's batches among the workers; see `Job.share`."""
     if loop.status.index < 0 or loop.member.has_finished:
         why = (
             "workers share batches from the first step to the end of `with ew.join() as job:`; "
@@ -158,5 +163,6 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
 
 
 def share_list(loop: "Loop", batches: Sequence[Any]) -> Evaluation:
+    """Return an evaluation that divides a list of batches among the workers."""
     loop.close_left_step()
     return Evaluation(loop, len(batches), batches.__getitem__, lambda: batches[0])

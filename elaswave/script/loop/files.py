@@ -45,12 +45,17 @@ class Files:
         self._knows_folders = False  # this worker has taken part when a file was written
 
     def _check_between_batches(self, call: str, argument: str) -> None:
+        """Raise ConfigError if a call comes within the loop over batches, and close a step that the script has left."""
         if self._loop.status.is_computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError(call, argument, why)
         self._loop.close_left_step()
 
     def on_main(self, work: Callable[[], Any]) -> Any:
+        """Run `work` on the main worker, and return its result on all; see `Job.on_main`.
+
+        A replay gets the recorded result.
+        """
         name = name_of(work)
         self._check_between_batches("job.on_main", name)
         loop = self._loop
@@ -104,6 +109,10 @@ class Files:
         return value
 
     def save(self, path: Path, value: Any) -> None:
+        """Let one worker write a value for all; see `Job.save`.
+
+        None stands for the job's state, which is written once the step's code has ended.
+        """
         self._check_between_batches("job.save", str(path))
         write = partial(self._save_value, value=value)
         if value is None:
@@ -131,6 +140,7 @@ class Files:
                 self._save_value(path, value)
 
     def save_after_training(self, outside: OutsideTraining, path: Path, value: Any) -> None:
+        """Let the main worker write a value, or with None the job's state, after the job has ended."""
         loop = self._loop
         if value is None and not loop.engine.has_whole_state:
             why = "the state is sharded, and the job has ended; call it within `with ew.join() as job:`"
@@ -140,6 +150,7 @@ class Files:
             outside.save(self._in_substitute_folder(path), write)
 
     def _save_value(self, path: Path, value: Any) -> None:
+        """Write a value, with the scales of the gradient sums added to each optimizer state in it."""
         position = position_for_script(self._loop)
         steps_done = position["step"] - position["before"]
         kept_file.save(path, with_scales(value, steps_done, position["exponents"], self._loop.kernels.attention))
@@ -157,7 +168,7 @@ class Files:
         }
 
     def load(self, state: Mapping[str, Any] | None) -> None:
-        """Older checkpoints have no such state."""
+        """Load what `state` has returned. Older checkpoints have no such state, and give None."""
         if state is not None:
             self._saved_paths = [*state["written"]]
             self._num_saves = state["saves"]
@@ -165,7 +176,10 @@ class Files:
             self._first_path = state.get("first", "")
 
     def catch_up(self) -> None:
-        """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
+        """Link the files that the others have saved into this worker's folder, if its script has a folder of its own.
+
+        This is called when a worker that was behind has got the state.
+        """
         missed = self._own_path_of_last_save()
         self._missed_path = None
         if missed is None:
@@ -193,7 +207,7 @@ class Files:
             self._knows_folders = True
 
     def _own_path_of_last_save(self) -> Path | None:
-        """Where this worker's script would have put the job's last value; None if that isn't known."""
+        """Return where this worker's script would have put the job's last saved value; None if that isn't known."""
         if self._missed_path is None or self._missed_saves == self._num_saves:
             return self._missed_path
         # Its last call isn't the job's last one. A replay never skips the first one, which tells the two folders.
@@ -226,7 +240,10 @@ class Files:
         return True
 
     def _unlink_deleted(self) -> None:
-        """A script deletes its older checkpoints on one worker; their links would keep the disk full."""
+        """Remove this worker's links to files that were deleted.
+
+        A script deletes its older checkpoints on one worker, and the links would keep the disk full.
+        """
         for own_path, used in [*self._links.items()]:
             if used.parent.is_dir() and not used.exists():
                 own_path.unlink(missing_ok=True)
@@ -276,6 +293,7 @@ class Files:
         return None
 
     def _in_substitute_folder(self, path: Path) -> Path:
+        """Return the path in the folder that is used in place of this worker's own, or unchanged if there is none."""
         for own_folder, substitute in self._substitute_folders.items():
             if own_folder in path.parents:
                 return substitute / path.relative_to(own_folder)
@@ -289,7 +307,7 @@ class Files:
 
 
 def _differing_folders(own_path: Path, other: Path) -> tuple[Path, Path]:
-    """Two different paths without the end that they have in common."""
+    """Return two different paths without the end that they have in common."""
     while own_path.name == other.name:
         own_path = own_path.parent
         other = other.parent

@@ -41,7 +41,10 @@ LACKS = (
 
 
 class Neighbour(NamedTuple):
-    """`origin`: the id of the worker that has had these variables first; it passes to each replacement."""
+    """A worker whose variables this one holds, with their recent history.
+
+    `origin` is the id of the worker that has had these variables first; it passes to each replacement.
+    """
 
     worker_id: str
     origin: str
@@ -50,7 +53,10 @@ class Neighbour(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """A worker's part of a reduction that may yet fail. `notes`: by neighbour; None unless all have left theirs."""
+    """A worker's changes of its variables, as offered in a reduction that may yet fail.
+
+    `notes` has those of its neighbours; it is None unless all workers have left theirs.
+    """
 
     captures: Sequence[Capture]
     before_batches: Changed
@@ -70,6 +76,8 @@ class Knowledge(NamedTuple):
 
 
 class FrameworkRanks:
+    """Copies each rank's own variables to its neighbours under the Trainer or Lightning, for its replacement."""
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._own = loop.script.own_values
@@ -99,30 +107,39 @@ class FrameworkRanks:
 
     @property
     def must_settle(self) -> bool:
+        """Whether `settle` is due, as the members have changed or the neighbours lack some committed values."""
         return self._counts_batches and self._members != tuple(self._loop.workers.ids)
 
     @property
     def _counts_batches(self) -> bool:
-        """Behind a recomputed step, all variables are those of its first run, in which the failed rank took part."""
+        """Whether the changes that the present step's batches make to variables are tracked.
+
+        They aren't in a recomputed step: behind it, all variables are those of its first run, in which the failed rank
+        took part.
+        """
         return self.is_on and not self._loop.status.is_recomputing
 
     @property
     def are_summed_in_epoch(self) -> bool:
-        """Whether the script may do that in any step."""
+        """Whether the script may sum its ranks' own variables in any step, and not only at an epoch's end."""
         return self._calls_collectives and bool(self._of_all_ranks or self._of_some_ranks)
 
     # -- in a step ---------------------------------------------------------------------------------------------
 
     def begin_pass(self) -> None:
-        """A script that has changed nothing so far needs no look before its batches, where the device would idle."""
+        """Capture the script's variables before the batches of a pass.
+
+        That is left out for a script that has changed nothing so far, as the device would idle meanwhile.
+        """
         is_watched = self._counts_batches and (self._own.committed.paths or self._committed_step < 0)
         self._before_batches = self._capture() if is_watched else None
         self._after_first_batch = None
         self._offer = None
 
     def before_batch(self) -> None:
-        """While a rank is missing: what a further batch changes again is a count, even if all ranks have the same.
+        """Capture the variables after this worker's first batch, if a further one follows while a rank is missing.
 
+        What a further batch changes again is a count, and so a rank's own, even if all ranks have the same value.
         A script that sees only one batch of each round counts the same as in a healthy job.
         """
         loop = self._loop
@@ -132,12 +149,15 @@ class FrameworkRanks:
 
     @property
     def is_batch_counted_already(self) -> bool:
-        """A worker of a sharded model repeats its last one, while others compute that of a missing rank."""
+        """Whether the current batch repeats one that this worker has already counted.
+
+        A worker of a sharded model repeats its last one, while others compute that of a missing rank.
+        """
         assignment = self._loop.assignment
         return not assignment.is_own and assignment.current in assignment.done and self.is_on
 
     def has_counted_in_pass(self) -> bool:
-        """Whether the batches of an interrupted pass have changed the script's variables."""
+        """Return whether the batches of an interrupted pass have changed the script's variables."""
         if not self._counts_batches:
             return False
         present = self._capture()
@@ -147,18 +167,21 @@ class FrameworkRanks:
         return bool(in_batches)
 
     def _changes_up_to(self, capture: Capture) -> tuple[Changed, Changed]:
-        """Since the last commit: before the batches of this pass, and in them."""
+        """Return the variables' changes since the last commit: those before this pass's batches, and those in them."""
         committed = self._own.committed
         before_batches = new_changes(self._before_batches, committed, {}) if self._before_batches else {}
         return before_batches, new_changes(capture, committed, before_batches)
 
     def pending_reads(self) -> list[PendingRead]:
-        """The batches are computed."""
+        """Capture the variables after the batches, and return what must be read from the device for that."""
         self._after_batches = self._capture() if self._counts_batches else None
         return self._after_batches.pending_reads() if self._after_batches else []
 
     def report(self) -> Row | None:
-        """After the reads; all call `learn` with the rows."""
+        """Return this worker's row with the changes of its variables; None if it leaves none with its neighbours.
+
+        Call this when the pending reads are finished. All workers then call `learn` with the rows.
+        """
         self._offer = None
         if (after := self._after_batches) is None:
             return None
@@ -171,13 +194,16 @@ class FrameworkRanks:
         return None if self.must_settle else row_for(note, len(self._members))
 
     def learn(self, rows: Sequence[Any]) -> None:
-        """Collective; raises PeerLost."""
+        """Receive the neighbours' changes, if every worker has reported a row. Collective; raises PeerLost."""
         if self._offer is not None and None not in rows:
             large_notes = self._ring.exchange_large_notes(self._loop.workers.group, self._offer.note, rows)
             self._offer = self._offer._replace(notes=self._ring.notes_in(rows, large_notes))
 
     def commit(self, step: int) -> None:
-        """All workers have the gradients of a step, and each other's notes."""
+        """Commit this worker's and its neighbours' changes in a step, and learn which variables are a rank's own.
+
+        By then all workers have the gradients of the step, and each other's notes.
+        """
         offer = self._offer
         self._offer = None
         if offer is None:
@@ -213,7 +239,7 @@ class FrameworkRanks:
         loop.ranks.snapshots.name_too_large({*after.left_out}.difference(*(capture.left_out for capture in before)))
 
     def note_collective(self) -> None:
-        """The script calls one outside of batches."""
+        """Record that the script calls a collective outside of batches, if that is in the midst of an epoch."""
         step = self._loop.present_step
         self._calls_collectives |= step is not None and not step.ends_epoch
 
@@ -224,6 +250,10 @@ class FrameworkRanks:
         return self._own.committed.differing(neighbour.history.newest, paths - self._of_all_ranks)
 
     def _note_resets(self, step: int, resets: Resets) -> None:
+        """Record which variables the script has emptied or otherwise changed outside of batches, after a step.
+
+        Records that no failure can undo any more are applied to the variables of the failed ranks.
+        """
         while self._resets and self._resets[0][0] < step - UNDONE_MAX - 1:
             settled = self._resets.popleft()
             for failed in self._failed.values():
@@ -242,11 +272,15 @@ class FrameworkRanks:
         )
 
     def give_up(self) -> None:
+        """Stop needing the variables of the missing ranks, as the job goes on without them."""
         self._is_needed_in_epoch = False
         self._is_needed_at_epoch_end = False
 
     def settle(self) -> None:
-        """Collective, between two steps; raises PeerLost. New workers get the variables of failed ones."""
+        """Give new workers the variables of failed ones, and send every worker's variables to its neighbours.
+
+        Collective, between two steps; raises PeerLost.
+        """
         workers = self._loop.workers
         self._members = ()
         self._follow_script()
@@ -304,6 +338,7 @@ class FrameworkRanks:
         return changed
 
     def _failed_rank(self, origin: str, source: int) -> FailedRank:
+        """Return a failed rank's variables, as the member `source` broadcasts them. Collective."""
         group = self._loop.workers.group
         return _unpacked(
             states.broadcast(group, _packed(self._failed[origin]) if group.rank == source else None, source)
@@ -315,7 +350,10 @@ class FrameworkRanks:
 
     @property
     def _of_single_ranks(self) -> set[str]:
-        """Without those of the main worker, which its successor has got already."""
+        """The paths of the variables that only some ranks change.
+
+        Those of the main worker are left out, as its successor has got them already.
+        """
         paths = self._of_some_ranks.difference(self._loop.script.main_values.paths)
         return paths.difference(within(paths, self._of_all_ranks))
 
@@ -323,6 +361,7 @@ class FrameworkRanks:
         return within(values.paths, self._of_all_ranks | self._of_single_ranks)
 
     def _inherit(self, failed: FailedRank | None) -> None:
+        """Give this new worker a failed rank's own variables, and warn of those that it lacks."""
         loop = self._loop
         rank = self._rank_of(loop.workers.own_id)
         changed_here = self._of_all_ranks.intersection(
@@ -348,7 +387,7 @@ class FrameworkRanks:
             worker_log.warning(COMPARED_IN_PART.format(rank=rank, paths=format_paths(overlooked)))
 
     def _share(self, origins: Sequence[str]) -> None:
-        """From here on, the neighbours get only changes."""
+        """Exchange all committed variables with the neighbours, which get only changes from here on. Collective."""
         loop = self._loop
         workers = loop.workers
         ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
@@ -365,7 +404,7 @@ class FrameworkRanks:
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def collect(self) -> None:
-        """Collective. Give the first worker the own variables of all ranks."""
+        """Give the first worker the own variables of all ranks, for a checkpoint. Collective."""
         if not self.is_on:
             return
         self.settle()
@@ -380,11 +419,12 @@ class FrameworkRanks:
         self._stored = step, [sorted(self._of_all_ranks), sorted(self._of_single_ranks), parts]
 
     def stored(self) -> Any:
+        """Return what `collect` has gathered for a checkpoint; None unless that was after the last step."""
         step, stored = self._stored
         return stored if step == self._loop.member.step else None
 
     def load(self, stored: Any) -> None:
-        """The workers of a resumed run replace those that have saved this."""
+        """Load a checkpoint's variables as those of failed ranks, which the workers of the resumed run replace."""
         if stored and self.is_on:
             of_all_ranks, of_some_ranks, parts = stored
             self._of_all_ranks.update(of_all_ranks)
@@ -393,14 +433,17 @@ class FrameworkRanks:
 
 
 def sources_of(rows: Sequence[Knowledge]) -> dict[str, int]:
-    """By the origin of each rank without a worker: the member that knows its newest variables."""
+    """Return, by the origin of each rank without a worker, the member that knows its newest variables."""
     present = {row.origin for row in rows}
     known = sorted((step, -peer, origin) for peer, row in enumerate(rows) for origin, step in row.known.items())
     return {origin: -negative_peer for _, negative_peer, origin in known if origin not in present}
 
 
 def heirs_of(failed_ranks: Mapping[str, int], newcomers: Mapping[int, int]) -> dict[int, str]:
-    """By new member, the origin of its variables: those of its own rank, or else any that are left."""
+    """Return, by new member, the origin of the variables that it inherits.
+
+    They are those of its own rank, or else any that are left.
+    """
     by_rank = {rank: origin for origin, rank in failed_ranks.items()}
     heirs = {peer: by_rank[rank] for peer, rank in newcomers.items() if rank in by_rank}
     left = (origin for origin in failed_ranks if origin not in {*heirs.values()})

@@ -8,7 +8,7 @@ from elaswave.script.loop.loop import Loop
 
 
 def gather_with_gradients(loop: Loop, call: str, tensor: torch.Tensor, rank: int, size: int) -> list[Any] | None:
-    """See `BatchCollectives.gather`."""
+    """Return the tensors of all ranks as `BatchCollectives.gather` does, but so that gradients flow back."""
     if (parts := loop.collectives.gather(call, tensor.detach(), size)) is None:
         return None
     if loop.engine.computes_alone:
@@ -17,6 +17,8 @@ def gather_with_gradients(loop: Loop, call: str, tensor: torch.Tensor, rank: int
 
 
 class _Gathered(torch.autograd.Function):
+    """Attaches gathered tensors to autograd. Its backward pass sums all ranks' gradients for this rank's part."""
+
     @staticmethod
     def forward(ctx: Any, _tensor: torch.Tensor, loop: Loop, call: str, rank: int, parts: list[torch.Tensor]) -> Any:
         ctx.loop = loop

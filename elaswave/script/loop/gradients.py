@@ -1,4 +1,7 @@
-"""The gradient sums of the objects that a script keeps, and the proof that a batch repeats its bits."""
+"""The gradient sums of the objects that a script keeps, and the determinism check ("proof") of a batch.
+
+That check computes a batch twice, and compares the bits of its gradients.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -51,7 +54,7 @@ class Gradients:
 
     @property
     def numerics(self) -> Numerics:
-        """Those of the sums, which may be narrower than the setting."""
+        """The numerics of the sums, which may be narrower than the setting."""
         return self._numerics
 
     def narrow(self) -> None:
@@ -62,7 +65,10 @@ class Gradients:
             self.resume(self.exponents)
 
     def marks(self) -> dict[str, bool]:
-        """For a state or a position, from which a new worker or a later run calls `adopt_marks`."""
+        """Return the entry for a state or a position that says that the sums were narrowed, if they were.
+
+        A new worker or a later run gives it to `adopt_marks`.
+        """
         return {NARROWED: True} if self._is_narrowed else {}
 
     def adopt_marks(self, saved: Mapping[str, Any]) -> None:
@@ -71,16 +77,23 @@ class Gradients:
 
     @property
     def exponents(self) -> list[int]:
-        """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
+        """The exponents of the scales for the next step, of all parameters, as frozen ones may be unfrozen."""
         self._remember_scales()
         return [self._scales.get(id(parameter), 0) for parameter in self._kept.summed_parameters()]
 
     def fits(self, exponents: Sequence[int]) -> bool:
-        """Older checkpoints have none for parameters outside of the optimizers."""
+        """Return whether saved exponents are as many as this script's parameters.
+
+        Older checkpoints have none for parameters outside of the optimizers.
+        """
         return len(exponents) in (len(self._kept.parameters()), len(self._kept.summed_parameters()))
 
     def resume(self, exponents: Sequence[int]) -> None:
-        """A script may have frozen other parameters outside of its optimizers since, which come last."""
+        """Continue with saved exponents of the scales.
+
+        Their number may differ: a script may have frozen other parameters outside of its optimizers since, which come
+        last.
+        """
         self._sums = None
         self._scales = dict(zip(map(id, self._kept.summed_parameters()), exponents, strict=False))
 
@@ -89,7 +102,7 @@ class Gradients:
             self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
 
     def open(self) -> Sums:
-        """Sums for the parameters that are trained now, with their known scales."""
+        """Return the sums for the parameters that are trained now, with their known scales."""
         wanted = [parameter for parameter in self._kept.summed_parameters() if parameter.requires_grad]
         if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
             self._remember_scales()
@@ -103,12 +116,15 @@ class Gradients:
         return False
 
     def sum_again(self) -> bool:
-        """With the present scales; false if the batches must be computed again for that. Raises PeerLost."""
+        """Sum the retained gradients again with the present scales.
+
+        Returns False if the batches must be computed again for that. Raises PeerLost.
+        """
         return False
 
     @property
     def have_begun_overlap(self) -> bool:
-        """Whether the backward pass has begun to reduce some."""
+        """Whether the backward pass has begun to reduce some gradients."""
         return self._sums is not None and self._sums.has_begun_overlap
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
@@ -121,13 +137,19 @@ class Gradients:
         self._num_parts = 0
 
     def add_to_batch_digest(self, gradients: torch.Tensor) -> None:
-        """Gradients that are summed while backward runs, and so are gone at its end; they come in the same order."""
+        """Add gradients to the digest of a compared batch while backward runs, as they are summed and gone at its end.
+
+        They come in the same order in every computation.
+        """
         if self._batch_digests is not None:
             self._num_parts += 1
             self._batch_digests.add("", None, {f"part {self._num_parts}": flat(gradients)})
 
     def end_batch(self, weight: float) -> Digests | None:
-        """If the batch is compared: its `total` is that of all its gradients, before they are weighted."""
+        """Return the digests of a batch that is compared; otherwise None.
+
+        Their `total` covers the batch's weight, and all its gradients before they are weighted.
+        """
         digests = self._batch_digests
         self._batch_digests = None
         if digests is not None:
@@ -145,7 +167,10 @@ class Gradients:
     # -- the proof that a batch repeats its bits -------------------------------------------------------------------
 
     def record_flow(self, place_in_script: Callable[[], str]) -> AbstractContextManager[None] | None:
-        """Around each of the two computations; None while their digests tell enough."""
+        """Return a context that records the operations of one of the determinism check's two computations.
+
+        Returns None until noise has been seen, as the digests tell enough until then.
+        """
         if not self.is_noisy:
             return None
         earlier = [] if self._first_digests is None else self._flows[-1:]
@@ -153,7 +178,10 @@ class Gradients:
         return self._flows[-1].recording()
 
     def tolerate_noise(self) -> None:
-        """In place of `check_proof`; raises ConfigError only if the computations were recorded, and state differed."""
+        """Accept that the determinism check's two computations may differ, in place of `check_proof`.
+
+        Raises ConfigError only if both were recorded, and state from outside of the batch has made them differ.
+        """
         is_recorded = len(self._flows) == 2 and self._second_digests is not None
         entry = find_carried_state(*self._flows) if is_recorded else ""
         self.is_noisy = True
@@ -173,7 +201,10 @@ class Gradients:
         self.discard()
 
     def prove(self, *, defers: bool = False) -> None:
-        """Compare with the first computation, if any; only in `check_proof` if it `defers`, or on a device."""
+        """Compare a batch's gradients with those of its first computation, if there was one.
+
+        If it `defers`, or on a device, only the digests are taken, and a later `check_proof` compares them.
+        """
         if self._first_digests is None or self._second_digests is not None:
             return
         assert self._sums is not None
@@ -217,6 +248,7 @@ class Gradients:
 
     @property
     def _changes(self) -> str:
+        """A sentence for messages that names the script's values that the batch changes; empty if there are none."""
         if not self.carried_values:
             return ""
         return f". The batch changes {format_paths(self.carried_values)}, which the next one may read"
@@ -243,7 +275,7 @@ class Gradients:
 
 
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
-    """Digest of each parameter's gradient, by index; none if it has no gradient."""
+    """Return a digest of each parameter's gradient, by index. A parameter without a gradient has none."""
     digests = Digests()
     for index, gradient in _gradients_of(parameters):
         digests.add(index, None, {"": gradient})

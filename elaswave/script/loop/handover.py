@@ -25,7 +25,7 @@ NEWEST_FILE = "newest"  # has the name of the newest request
 
 
 class SuccessorRole:
-    """How far this process acts for the main worker whose successor it is.
+    """The extent to which this process acts for the main worker whose successor it is.
 
     Attributes:
         is_main: the script runs with the survivors' state, and for real.
@@ -62,7 +62,7 @@ class Request(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The successor has come as far as it can.
+    """The successor's reply to a request, when it has come as far as it can.
 
     Attributes:
         result: of the `job.on_main` in which it waits, if it does: the value, and the error.
@@ -81,7 +81,10 @@ class Handover:
 
     @classmethod
     def of(cls, view: View, run_folder: Path | None) -> Self | None:
-        """None unless a successor is coming, all nodes share the run folder, and it can be read."""
+        """Return the folder for the coming successor of a view.
+
+        Returns None unless a successor is coming, all nodes share the run folder, and that can be read.
+        """
         if view.successor is None or run_folder is None:
             return None
         first = of_first_training(run_folder)
@@ -96,7 +99,10 @@ class Handover:
         return cls(successor.folder_in(run_folder) / view.main) if is_shared else None
 
     def write(self, value: Any) -> str:
-        """Returns the name of a new file; raises OSError, or RuntimeError as torch does when a disk is full."""
+        """Write a value to a new file, and return its name.
+
+        Raises OSError, or RuntimeError as torch does when a disk is full.
+        """
         name = f"{os.urandom(6).hex()}.pt"
         self.folder.mkdir(parents=True, exist_ok=True)
         write_file(self.folder / name, lambda path: torch.save(states.storable(value), path))
@@ -106,7 +112,7 @@ class Handover:
         return states.from_storable(torch.load(self.folder / name, weights_only=True, map_location="cpu"))
 
     def send(self, request: Request) -> str:
-        """It takes the place of all earlier ones; returns its name."""
+        """Write a request that takes the place of all earlier ones, and return its name."""
         name = self.write([request.journal, request.events, request.state, request.point and [*request.point]])
         write_file(self.folder / NEWEST_FILE, name)
         for path in self.folder.glob("[!.]*.pt"):
@@ -115,7 +121,7 @@ class Handover:
         return name
 
     def receive(self, known_name: str) -> tuple[str, Request] | None:
-        """The newest request with its name, unless that is the known one."""
+        """Return the newest request with its name; None if there is none, or if it is the known one."""
         with contextlib.suppress(FileNotFoundError):
             if (name := (self.folder / NEWEST_FILE).read_text()) != known_name:
                 request = Request(*self.read(name))

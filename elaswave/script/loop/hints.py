@@ -25,7 +25,10 @@ NEW_RUN = "This run keeps the order in which an earlier release has begun it; a 
 
 
 class Hints:
-    """The main worker tells them, and only to scripts that call `job.steps` themselves: the remedies are for these."""
+    """Warns once per topic, on the main worker, where a loop probably doesn't do what its author means.
+
+    Most hints are only for scripts that call `job.steps` themselves, as the remedies are for these.
+    """
 
     def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
         self._kept = kept
@@ -35,6 +38,7 @@ class Hints:
         self._is_for_script = True
 
     def begin_loop(self) -> None:
+        """Find out whether the script calls `job.steps` itself, or an adapter does so for it."""
         modules = (frame.f_globals.get("__name__", "") for frame in self._script.frames())
         caller = next((module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job"))), "")
         self._is_for_script = not caller.startswith("elaswave.")
@@ -43,17 +47,18 @@ class Hints:
         return self._is_for_script and topic not in self._told_topics and bool(self._status.is_main)
 
     def tell(self, topic: str, text: str) -> None:
+        """Warn once of a topic, if the script calls `job.steps` itself."""
         if self._is_for_script:
             self.tell_any_script(topic, text)
 
     def tell_any_script(self, topic: str, text: str) -> None:
-        """Also one whose loop a framework runs."""
+        """Warn once of a topic, also if a framework runs the script's loop."""
         if topic not in self._told_topics and self._status.is_main:
             self._told_topics.add(topic)
             worker_log.warning(text)
 
     def tell_of_counters(self, paths: Sequence[str]) -> None:
-        """These values of the script change with every batch that it computes, as a sum of losses does."""
+        """Warn that these values of the script change with every batch that it computes, as a sum of losses does."""
         if paths:
             text = (
                 f"the loop over a step's batches changes {format_paths(paths)}, and each worker sees only its own "
@@ -97,7 +102,10 @@ class Hints:
             self.tell("buffers", text)
 
     def tell_of_nonfinite_weights(self, step: int) -> None:
-        """After a loss or gradients that were not finite: a GradScaler or the script may have left the step out."""
+        """Warn if a weight is NaN or infinite after a step whose loss or gradients were not finite.
+
+        The weights are checked first, as a GradScaler or the script may have left the step out.
+        """
         if not self.is_due("nan"):
             return
         for name, parameter in self._kept.named_parameters().items():

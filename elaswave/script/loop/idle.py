@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
-    """This worker's batches; if it has none, the first one, without effect, so that the script meets its optimizer."""
+    """Yield this worker's batches of a step, or if it has none, the step's first batch without effect.
+
+    That batch lets the script come to its optimizer.
+    """
     is_idle = True
     for batch in step:
         is_idle = False

@@ -31,8 +31,10 @@ EXEMPTED = (
 
 
 class Kernels:
-    """Attributes:
-    attention: the run's implementation, such as FA3; empty for torch's or the script's own.
+    """Chooses a run's deterministic attention, and warns of its cost and of operations that aren't deterministic.
+
+    Attributes:
+        attention: the run's implementation, such as FA3; empty for torch's or the script's own.
     """
 
     def __init__(
@@ -66,7 +68,10 @@ class Kernels:
     # -- a run keeps the attention with which it has begun ---------------------------------------------------------
 
     def begin_run(self, *, has_loaded_scales: bool) -> None:
-        """Without a position. Optimizers that `job.save` has written name their run's attention."""
+        """Choose the attention for a run that begins without a saved position.
+
+        If the script has loaded optimizers that `job.save` has written, it is the one that they name.
+        """
         if has_loaded_scales:
             self._adopt(self._loaded_attention)
             return
@@ -75,7 +80,10 @@ class Kernels:
             worker_log.warning(UNUSABLE_ATTENTION.format(package=attention.PACKAGES[name], problem=problem))
 
     def marks(self) -> dict[str, str]:
-        """For a state or a position, from which a new worker or a later run calls `adopt_marks`."""
+        """Return the entry for a state or a position that names the run's attention, unless that is torch's own.
+
+        A new worker or a later run gives it to `adopt_marks`.
+        """
         return {ATTENTION: self.attention} if self.attention else {}
 
     def adopt_marks(self, saved: Mapping[str, Any]) -> None:
@@ -87,7 +95,7 @@ class Kernels:
             worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
 
     def _activate(self, name: str) -> str:
-        """Returns why the run can't have it."""
+        """Switch to an attention implementation, and return why the run can't have it; empty if there is no problem."""
         if name == self.attention or attention.is_chosen_by_script() or not self._member.is_exact:
             return ""
         self._stop_counting()
@@ -99,7 +107,10 @@ class Kernels:
     # -- its price -------------------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """The main worker counts the calls of one step, and times them before the next."""
+        """Measure the cost of deterministic kernels once, on the main worker.
+
+        It counts the calls of one step, and times them before the next.
+        """
         if self._num_steps > COUNTED_STEP or self._status.is_catching_up:
             return
         self._num_steps += 1
@@ -139,7 +150,10 @@ class Kernels:
             self._on_noise()
 
     def report(self) -> str | None:
-        """For the other members, in every pass: any one may be the only one with such an operation. None: told."""
+        """Return this worker's first operation without a deterministic kernel; empty if none, None once that was told.
+
+        The other members get it in every pass, as any worker may be the only one with such an operation.
+        """
         return None if self._has_told_of_exempted else self._exempted
 
     def learn(self, reports: Sequence[str | None]) -> None:

@@ -173,7 +173,7 @@ class Loop:
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
     def steps(self, loader: Any, **arguments: Any) -> Steps:
-        """See `Job.steps`."""
+        """Return the steps of a loop over a loader; see `Job.steps`."""
         self.hints.begin_loop()
         if isinstance(arguments["after"], Mapping):
             bookmark.resume(loader, arguments["after"])
@@ -182,6 +182,10 @@ class Loop:
         return Steps(self._run(loader, request), loader, request, self.inspector.note_entry)
 
     def _run(self, loader: Any, request: LoopRequest) -> Iterator[Step]:
+        """Yield all steps of a loop: first the replayed ones, then those that this worker trains.
+
+        Afterwards it ends the job, unless `with job:` does.
+        """
         position = self._open_loop(loader, request)
         try:
             self.engine.before_loop()
@@ -201,12 +205,16 @@ class Loop:
             self.batches.close()
 
     def _note_computed_step(self) -> None:
-        """If the script fails from here on, and no step follows, no other worker does what it has left undone."""
+        """Record the last computed step for this worker's exit report.
+
+        If the script fails from here on, and no step follows, no other worker does what it has left undone.
+        """
         step = self.present_step
         if not self.is_catching_up and (step is None or step.whole):
             this_worker.computed_step = self.member.step if step is None else step.number
 
     def _train(self) -> Iterator[Step]:
+        """Yield the remaining steps of the loop to the script, and commit each. Members change between them."""
         while self._has_next_step():
             last_step = self.member.step
             self.boundaries.between_steps()
@@ -231,13 +239,16 @@ class Loop:
         self.replay.record(ReplayKind.END, lambda: self.ranks.mode.main_rank)
 
     def _wait_for_pending_step(self) -> None:
-        """No step follows."""
+        """Wait on all workers until a pending step counts, as no further step follows."""
         if self.engine.has_pending_step:
             with self.replay.unrecorded():
                 self.workers.run_together(self.engine.wait_for_pending_step)
 
     def _has_next_step(self) -> bool:
-        """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
+        """Return whether the loop has another step, and move the cursor to that step's epoch.
+
+        The length of that epoch may differ from earlier ones.
+        """
         request = self.request
         last_step_before = self.epochs.last_step
         assert self.cursor.next_batch is not None
@@ -261,7 +272,10 @@ class Loop:
         return self.member.step < self.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
-        """Epoch and batches of the next step: fewer, or none, where iterable data ends and the loop with it."""
+        """Return the epoch and the batches of the next step.
+
+        They are fewer, or none, where iterable data ends and the loop with it.
+        """
         epoch, numbers = self.epochs.batches_of(self.member.step + 1)
         if not self.epochs.ends_with_data:
             return epoch, numbers
@@ -280,7 +294,10 @@ class Loop:
         return self.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
-        """Let the script's code of a step run."""
+        """Yield a step, so that the script's code of it runs.
+
+        If the script breaks out of its loop there, this ends the job, unless `with job:` does.
+        """
         self.engine.before_step(step)
         self.replay.resume()
         try:
@@ -300,13 +317,16 @@ class Loop:
         main_tasks.pass_barrier()
 
     def before_update(self) -> None:
-        """Batches or a step of an optimizer follow, which the main worker's successor can't repeat before it joins."""
+        """End the main worker's tasks so far, as batches or an optimizer's step follow.
+
+        The main worker's successor can't repeat these before it joins.
+        """
         main_tasks.pass_barrier()
         leader.forget_state()
         as_successor.is_main = False
 
     def commit(self, *, is_at_exit: bool = False) -> None:
-        """The script's code of a step has ended."""
+        """Commit the present step, or its replay, once the script's code of it has ended."""
         if self.replay.is_on:
             self.replayed.commit(self._take_step())
         else:
@@ -320,7 +340,10 @@ class Loop:
         return step
 
     def close_step(self) -> StepResult:
-        """All workers have the same gradients, so no further agreement is needed; raises ConfigError for misuse."""
+        """Check the present step, move the cursor behind it, and return its result. Raises ConfigError for misuse.
+
+        All workers have the same gradients, so no further agreement is needed.
+        """
         step = self._take_step()
         self._closed_step = step
         if not step.whole:
@@ -351,6 +374,7 @@ class Loop:
         hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))
 
     def report_step(self, result: StepResult) -> None:
+        """Record a committed step in the run's events and in the journal."""
         step = self._closed_step
         assert step is not None
         self._closed_step = None
@@ -366,7 +390,7 @@ class Loop:
         )  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
-        """Whether workers compare their weights after a step."""
+        """Return whether the workers compare their weights after this step."""
         return self.member.is_exact or step % COMPARED_EVERY == 0
 
     # -- the begin of a loop -----------------------------------------------------------------------------------
@@ -426,7 +450,7 @@ class Loop:
         return position
 
     def _begin_training(self) -> None:
-        """With the script's first loop."""
+        """Install the optimizer hooks, identify the data, and begin the training, if this is its first loop."""
         if self.optimizer_hooks.were_installed:
             return
         member = self.member
@@ -460,7 +484,7 @@ class Loop:
         return True
 
     def _join_loop(self, position: Position | None) -> None:
-        """Start a loop with the others, or go on in theirs."""
+        """Begin a loop together with the other workers, or go on in the one that they are in."""
         request = self.request
         older_values = self.inherited_script_state.get("changes")
         self.end_replay()
@@ -486,7 +510,7 @@ class Loop:
         self.reports.update_config(self.status.index, self.epochs)
 
     def end_replay(self) -> None:
-        """This process has the state, and is where the others are."""
+        """End the replay, as this process has the state and is where the others are."""
         self.replay.end()
         as_successor.note_joined()
         if self.is_main and successor.is_successor():
@@ -505,6 +529,7 @@ class Loop:
         }
 
     def _begin_with_state(self, position: Position | None) -> None:
+        """Set the state with which the loop begins: a checkpoint's, or in a new loop, the script's own."""
         is_new_loop = self.status.is_founder or self.workers.loop_index < self.status.index
         if self.checkpoint_state is not None:
             self.engine.load_checkpoint(self.checkpoint_state)
@@ -515,6 +540,7 @@ class Loop:
         self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:
+        """Begin a loop that no worker has been in: at its start, or where the script's own checkpoint has stopped."""
         member = self.member
         if self.status.is_founder:
             choose_denormals(member, Denormals.FLUSH)
@@ -543,7 +569,10 @@ class Loop:
     # -- the end -----------------------------------------------------------------------------------------------
 
     def take_back_pass(self) -> None:
-        """The script leaves its loop within the first batch of a step, which then counts as left at its top."""
+        """Undo the pass of a step whose first batch the script leaves its loop in.
+
+        The step then counts as left at its top.
+        """
         assert self.present_step is not None
         self.present_step.passes = 0
         if not self.replay.is_on:
@@ -552,7 +581,7 @@ class Loop:
             self.replay.resume()
 
     def close_left_step(self, *, resumes_script: bool = True, is_at_exit: bool = False) -> None:
-        """If the script has left a loop within a step, commit what it has done of the step, and close the loop.
+        """Commit what the script has done of a step within which it has left its loop, if any, and close that loop.
 
         `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
         """
@@ -618,7 +647,10 @@ class Loop:
         return self.status.cursor
 
     def move_to(self, step: int, **cursor_fields: Any) -> None:
-        """Continue after this step: the only way for other objects to change where the loop is."""
+        """Set the number of the last step, and fields of the cursor.
+
+        This is the only way for other objects to change where the loop is.
+        """
         self.member.set_step(step)
         self.status.cursor = replace(self.cursor, **cursor_fields)
         if "seed" in cursor_fields:
@@ -649,7 +681,7 @@ class Loop:
         return self.present_step is not None and self.optimizer_hooks.last_stepped == self.present_step.number
 
     def note_answer(self, is_main: bool) -> bool:
-        """See `Engine.note_answer`."""
+        """Record that the script has asked for the main worker, and return the answer; see `Engine.note_answer`."""
         self.status.has_asked_for_main = True
         is_training = self.status.main_id and not (
             self.is_catching_up or self.status.is_silent or self.member.has_finished
@@ -662,7 +694,7 @@ class Loop:
 
     @property
     def data_seed(self) -> int:
-        """Seed for the order of the data; loops that continue each other's epochs have the same."""
+        """The seed for the order of the data. Loops that continue each other's epochs have the same."""
         return (
             key_of(self.cursor.seed, self.status.index)
             if self.status.index and self.request.epoch is None
@@ -671,18 +703,18 @@ class Loop:
 
     @property
     def must_prove(self) -> bool:
-        """Whether to compute the next batch twice, to compare the gradients."""
+        """Whether the next batch is computed twice to compare its gradients, as the determinism check ("proof")."""
         is_open = not (self.gradients.is_proven or self.ranks.are_own)
         return self.are_kernels_exact and is_open and len(self.workers.ids) > 1
 
     @property
     def are_kernels_exact(self) -> bool:
-        """Fast kernels of a device may give other bits each time."""
+        """Whether kernels are expected to repeat their bits. Fast kernels of a device may give others each time."""
         return self.member.is_exact or self.member.device == CPU
 
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:
-        """The script has this batch of the step."""
+        """Mark this batch of the step as the one that the script has, within the context."""
         self.status.open_batch = number
         self.collectives.has_called = False
         try:
@@ -691,6 +723,7 @@ class Loop:
             self.status.open_batch = None
 
     def seed_generators(self, *position: int) -> None:
+        """Seed the global generators, and those of the models and the data set, by a position in the training."""
         seed_all(self.cursor.seed, *position, script_generators=self._attribute_generators)
         if position[-1] < 0:  # between batches, where scripts save the state of generators
             keep_initial_seed(self.cursor.script_seed)
@@ -699,18 +732,22 @@ class Loop:
         self.gradients.is_noisy = True
 
     def _reordered_loader(self, epoch: int) -> Any | None:
+        """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
         reordered = self.corrections.reordered
         return reordered(self.data_seed) if reordered and epoch >= self.cursor.first_corrected_epoch else None
 
     def _dataset_epoch(self, epoch: int) -> int | None:
-        """See `Batches`. In a loop of the script's own, only a stream is told its pass, which the script can't see."""
+        """Return what the data set's `set_epoch` gets for an epoch, or None for no call; see `Batches`.
+
+        In a loop of the script's own, only a stream is told its pass, which the script can't see.
+        """
         corrections = self.corrections
         if self.batches.loader is corrections.loader and epoch >= self.cursor.first_set_epoch:
             return None if corrections.dataset_epoch is None else corrections.dataset_epoch(epoch)
         return epoch if self.batches.stream else None
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
-        """Those that this worker will need after one, if members stay the same."""
+        """Return the batches that this worker will need after a position, if the members stay the same."""
         if self.replay.is_on:
             return iter(())
         assignment = self.assignment
@@ -721,5 +758,5 @@ class Loop:
 
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:
-    """The frame whose `for` is closing the steps of a loop."""
+    """Return the frame whose `for` is closing the steps of a loop."""
     return next((frame for frame in frames if not frame.f_globals["__name__"].startswith(LOOP_PACKAGES)), None)

@@ -27,6 +27,8 @@ _heartbeats = itertools.count()
 
 
 class Route(NamedTuple):
+    """A worker's neighbours on the path of questions to the main worker, and of its answers."""
+
     main_id: str
     upstream: str  # the next worker on the way to the main one
     downstream: tuple[str, ...] = ()
@@ -41,14 +43,14 @@ def route_to(main_id: str, own_id: str, worker_ids: tuple[str, ...], gone: froze
 
 
 class Announcer:
-    """The main worker's side."""
+    """The main worker's side, which tells waiting workers how far it has come."""
 
     def __init__(self) -> None:
         self._epoch = 0
         self._answers = dict[int, bytes]()
 
     def announce(self, mesh: Mesh, receivers: Collection[str], tag: int, note: bytes) -> None:
-        """The receivers also get what they have missed for lack of a link."""
+        """Send an answer to the receivers, along with the answers that they have missed for lack of a connection."""
         if self._epoch != mesh.epoch:
             self._epoch = mesh.epoch
             self._answers.clear()
@@ -57,7 +59,7 @@ class Announcer:
             mesh.send_note(worker_id, answer_tag, self._answers.get(answer_tag, b""))
 
     def release(self, mesh: Mesh, *, before: bytes | None) -> None:
-        """Answer those that wait before a position, or anywhere."""
+        """Answer the workers that wait before a position, or with None, all that wait."""
         for worker_id, position in mesh.notes_with(WAITS_TAG).items():
             if before is None or position < before:
                 mesh.forget_note(worker_id, WAITS_TAG)
@@ -65,7 +67,7 @@ class Announcer:
 
 
 class Wait:
-    """Of a worker at a position; `asked` is the one from which it expects the answer."""
+    """A worker's wait for the main one to pass a position. `asked` is the worker from which it expects the answer."""
 
     def __init__(self, mesh: Mesh, position: bytes) -> None:
         self.asked = ""
@@ -76,7 +78,10 @@ class Wait:
         self._next_heartbeat = Deadline(0)
 
     def is_answered(self, route: Route) -> bool:
-        """Never blocks; to be called until it is true."""
+        """Ask how far the main worker is, and return whether it is past the position or has begun a joint task there.
+
+        This never blocks; call it until it returns True.
+        """
         mesh = self._mesh
         if self._is_silent(route.upstream):
             route = route._replace(upstream=route.main_id)
@@ -91,11 +96,12 @@ class Wait:
         return False
 
     def joint_task(self) -> int | None:
-        """The number of one that the main worker has begun here."""
+        """Return the number of the joint task that the main worker has begun at this position, if any."""
         note = self._mesh.newest_note(JOINT_TAG)
         return int.from_bytes(note.removeprefix(self._position)) if note.startswith(self._position) else None
 
     def _is_silent(self, worker_id: str) -> bool:
+        """Return whether a neighbour has sent no new heartbeat for `SILENCE_S`."""
         sign = worker_id, self._mesh.notes_with(HEARTBEAT_TAG).get(worker_id)
         if sign != self._last_sign:
             self._last_sign = sign

@@ -27,8 +27,11 @@ BEHIND_LOOP = ", with what the script has changed since its last loop, although 
 
 
 class MainRestart:
-    """Attributes:
-    owes_task: this worker leads, and has left a task of the main worker to the restart, which runs those lines again.
+    """Restarts all workers from the last step when nothing else gives the job a main worker with its setup.
+
+    Attributes:
+        owes_task: this worker leads, and has left a task of the main worker to the restart, which runs those lines
+            again.
     """
 
     def __init__(self) -> None:
@@ -36,7 +39,7 @@ class MainRestart:
         self._is_impossible = False  # the state can't be saved, so a survivor's attempt is its only chance
 
     def lacks_setup(self, view: View) -> bool:
-        """Whether the job has no worker with the main one's setup, none is coming, and this one can't stand in."""
+        """Return whether no worker has the main one's setup, none is coming, and this one can't stand in."""
         return self._has_skipped_setup and not view.main
 
     @property
@@ -54,7 +57,10 @@ class MainRestart:
         return not view.main or Handover.of(view, member.run_folder) is not None  # the nodes can save together
 
     def is_due(self, loop: "Loop") -> bool:
-        """On the worker that leads a training. One that is told to stop may still have to save the model."""
+        """Return whether the job must restart to get a main worker, as seen by the worker that leads a training.
+
+        A worker that is told to stop doesn't restart for a lacking setup, as it may still have to save the model.
+        """
         member = loop.member
         if self.owes_task:
             return True
@@ -102,7 +108,10 @@ class MainRestart:
             raise _error_of(loop, caveat)  # the pass is undone, and can't go on
 
     def after_training(self, loop: "Loop") -> None:
-        """A finished job can't restart: save, and raise LaunchError. Returns if the state can't be saved."""
+        """Save the state and raise LaunchError, as a finished job can't restart.
+
+        Returns if the state can't be saved.
+        """
         member = loop.member
         if loop.engine.has_whole_state and not member.has_stopped:
             loop.late_refusal.write_checkpoint()
@@ -113,6 +122,10 @@ class MainRestart:
         self._is_impossible = True
 
     def _restart(self, loop: "Loop", caveat: str) -> None:
+        """Save the last step, and restart all workers from it. Collective.
+
+        Returns if no worker finds that checkpoint, and raises LaunchError if only some do.
+        """
         member = loop.member
         group = loop.workers.group
         if not loop.engine.computes_alone:

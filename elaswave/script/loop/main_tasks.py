@@ -61,7 +61,9 @@ _task_numbers = itertools.count()
 
 @dataclass(frozen=True)
 class JointTask:
-    """Needs all workers, although a script may call it on the main one alone. All make these in the same order.
+    """A call that needs all workers, although a script may make it on the main one alone.
+
+    All workers create these objects in the same order.
 
     Attributes:
         name: of the call, for messages.
@@ -80,7 +82,10 @@ _joint_tasks = weakref.WeakValueDictionary[int, JointTask]()
 
 
 class MainTasks:
-    """This process's part; it outlasts the trainings of its script."""
+    """Decides whether this process is told that it is the main worker, and makes it wait for that worker's tasks.
+
+    The object outlasts the trainings of its script.
+    """
 
     def __init__(self) -> None:
         self._last_loop: Callable[[], Loop | None] = lambda: None
@@ -99,7 +104,7 @@ class MainTasks:
         self._told = ""
 
     def follow(self, loop: "Loop") -> None:
-        """A training begins. This doesn't keep it in memory."""
+        """Attach to the loop of a training that begins, without keeping that loop in memory."""
         self._last_loop = weakref.ref(loop)
         self._pid = os.getpid()
         loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
@@ -108,7 +113,7 @@ class MainTasks:
     # -- the answer ----------------------------------------------------------------------------------------------
 
     def is_main_in(self, loop: "Loop") -> bool:
-        """What the script is told, as far as this worker knows."""
+        """Return whether the script is told that this is the main worker, as far as this worker knows."""
         if loop.status.is_silent:
             return False
         if as_successor.is_main:
@@ -124,13 +129,13 @@ class MainTasks:
         return loop.is_main and not (loop.member.view is not None and self._defers(loop.member.client.newest_view))
 
     def is_main_after(self, stay: Stay) -> bool:
-        """The same after a training."""
+        """Return whether the script is told that this is the main worker, after a training."""
         if not stay.has_state:
             return as_successor.is_main
         return self._leads(stay) and not self._defers(stay.client.newest_view)
 
     def takes_lead(self, stay: Stay) -> bool:
-        """Whether this worker is the first of those that are left after a training."""
+        """Return whether this worker leads after a training, which it does from when it is the first one left."""
         if next(filter(stay.client.newest_view.member, stay.successors), None) == stay.client.worker_id:
             self._leads_after_training = stay.training_index
         return self._leads(stay)
@@ -139,12 +144,12 @@ class MainTasks:
         return stay.successors[0] == stay.client.worker_id or self._leads_after_training == stay.training_index
 
     def _defers(self, view: View) -> bool:
-        """Whether another process does the main worker's tasks, or will."""
+        """Return whether another process does the main worker's tasks, or will."""
         is_another = view.main not in ("", self._stands_in_for) and not successor.has_main_setup()
         return is_another or leader.has_successor_ended
 
     def claim(self, *, do_all_wait: bool) -> None:
-        """Somebody asks for the main worker: wait until that has done what follows, or this one is to do it.
+        """Wait, when code asks for the main worker, until that has done what follows, or this worker is to do it.
 
         Args:
             do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
@@ -174,6 +179,10 @@ class MainTasks:
             self._review_setup(loop, is_of_script=loop.member.has_finished and successor.is_script_asking())
 
     def _wait_for_main(self, *, do_all_wait: bool) -> None:
+        """Wait until the main worker is past the present position, unless this worker has waited here already.
+
+        The wait ends without an error when its time is up.
+        """
         position = self._position()
         if position is None or (position == self._last_claim_position and self._do_all_wait >= do_all_wait):
             return
@@ -189,7 +198,7 @@ class MainTasks:
     # -- tasks for which the main worker needs the others ---------------------------------------------------------
 
     def do_jointly(self, task: JointTask, work: Callable[[], object]) -> None:
-        """The script calls a joint task: do `work`, unless this worker has assisted in that call while it waited."""
+        """Run `work` for the script's call of a joint task, unless this worker has assisted in it while it waited."""
         loop = self._loop()
         position = self._position()
         is_claimed = position == self._last_claim_position
@@ -203,7 +212,10 @@ class MainTasks:
                 self._last_claim_position = self._position() or b""
 
     def _take_part(self, loop: "Loop", task: JointTask, work: Callable[[], object]) -> None:
-        """A replay leaves it out, as a new worker doesn't come to a call that only the main one makes."""
+        """Meet all workers for a joint task, and run `work` between two agreements.
+
+        A replay leaves it out, as a new worker doesn't come to a call that only the main one makes.
+        """
         mesh = loop.member.mesh
         position = self._position()
 
@@ -227,7 +239,10 @@ class MainTasks:
     # -- while the main worker's successor is on its way ---------------------------------------------------------
 
     def pass_point(self, site: str) -> Answer | None:
-        """The main worker may have something to do here: if it has failed, let its successor do it, and wait."""
+        """Pass a place where the main worker may have a task; if it has failed, wait while its successor does that.
+
+        Returns the successor's answer, or None if nothing was handed over.
+        """
         loop = self._last_loop()
         if loop is None or not self._may_be_point():
             return None
@@ -239,13 +254,19 @@ class MainTasks:
         return None
 
     def end_training(self) -> None:
-        """The code after it may need the successor, also if it doesn't ask; nobody must end the job before."""
+        """Let a coming successor of the main worker run the code after the training, and wait for it.
+
+        That code may need the successor even if it doesn't ask for the main worker, so nobody must end the job before.
+        """
         if (stay := current_stay()) is not None and stay.has_state and stay.client.newest_view.successor is not None:
             self._wait_for_main(do_all_wait=True)
         self.pass_point("the end of the training")
 
     def _may_be_point(self) -> bool:
-        """Only outside of batches, and only if the main worker needs a successor; it hands nothing over itself."""
+        """Return whether the main worker's tasks could be handed over to a successor at this place.
+
+        That is so only outside of batches, and only if the main worker needs a successor; it hands nothing over itself.
+        """
         loop = self._last_loop()
         view = self._newest_view()
         has_other_main = view is not None and view.main != "" and not successor.setup.needs_successor
@@ -262,7 +283,7 @@ class MainTasks:
         return None if loop is None or loop.member.view is None else loop.member.client.newest_view
 
     def _view_without_main(self) -> View | None:
-        """The newest one, if this worker leads the job, and leaves the main worker's tasks to a successor."""
+        """Return the newest view if this worker leads the job, but leaves the main worker's tasks to a successor."""
         view = self._newest_view()
         if view is None or self._position() is None or leader.has_successor_ended or not self._defers(view):
             return None
@@ -274,7 +295,10 @@ class MainTasks:
         return view if loop.is_main and not loop.member.client.is_leaving else None
 
     def awaits_successor(self, loop: "Loop") -> bool:
-        """Between two steps: whether the main worker is still to come. A model's layout may have no place for it."""
+        """Return whether the workers must wait between two steps for a main worker that is still to come.
+
+        They don't if the model's layout has no place for it; this worker then stands in.
+        """
         member = loop.member
         main = member.client.newest_view.main
         members = member.world().members
@@ -287,7 +311,10 @@ class MainTasks:
 
     @contextmanager
     def standing_in(self) -> Iterator[None]:
-        """For a task that no successor has done, and that all wait for."""
+        """Let the leading worker count as the main one in this context, although it may lack that one's setup.
+
+        This is for a task that no successor has done, and that all wait for.
+        """
         before = self._stands_in_for, self._is_standing_in
         self._is_standing_in = True
         self._stands_in_for = view.main if (view := self._newest_view()) else ""
@@ -297,7 +324,7 @@ class MainTasks:
             self._stands_in_for, self._is_standing_in = before
 
     def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
-        """Say what follows if the task falls to a worker without the main one's setup; may raise LaunchError."""
+        """Warn if a task falls to a worker without the main one's setup, or is left out. May raise LaunchError."""
         if not successor.setup.has_skipped or successor.setup.is_running:
             return
         member = loop.member
@@ -318,7 +345,10 @@ class MainTasks:
     # -- barriers ------------------------------------------------------------------------------------------------
 
     def pass_barrier(self) -> None:
-        """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
+        """Record, without waiting, that this worker has come to a place of the script that all workers pass.
+
+        The main worker's tasks before that place are done, so it releases the workers that wait for them.
+        """
         before = self._position()
         if before is None:
             return
@@ -338,13 +368,13 @@ class MainTasks:
             self._announcer.announce(mesh, waiting, REACHED_TAG, reached)
 
     def meetings(self, stay: Stay) -> Meetings:
-        """Barriers that wait, and gathers."""
+        """Return the `Meetings` since the last training, which offer gathers, and barriers that do wait."""
         if self._meetings is None or self._meetings.stay is not stay:
             self._meetings = Meetings(stay, meanwhile=partial(self._on_meeting, stay))
         return self._meetings
 
     def _on_meeting(self, stay: Stay) -> None:
-        """Those that wait for the main worker must come, too."""
+        """Release the workers that wait for the main worker, as they must come to the meeting, too."""
         route = _route_after(stay)
         if route.main_id == stay.client.worker_id:
             self._announcer.announce(stay.mesh, [*stay.mesh.links], REACHED_TAG, self._section_after(stay))
@@ -359,7 +389,7 @@ class MainTasks:
 
     @contextmanager
     def working_alone(self) -> Iterator[None]:
-        """In this context a worker acts without the others: it counts no barriers, and waits for nobody."""
+        """Let this worker act without the others in this context: it counts no barriers, and waits for nobody."""
         before = self._is_alone
         self._is_alone = True
         try:
@@ -368,7 +398,7 @@ class MainTasks:
             self._is_alone = before
 
     def _loop(self) -> "Loop | None":
-        """That of the present training."""
+        """Return the loop of the present training; None outside of a training."""
         loop = self._last_loop()
         return None if loop is None or loop.member.has_finished else loop
 
@@ -377,7 +407,10 @@ class MainTasks:
         return not is_child and threading.current_thread() is threading.main_thread()
 
     def _position(self) -> bytes | None:
-        """None where the workers don't run through the same lines: in a batch, in a new worker, in another thread."""
+        """Return this worker's position in the script: its section, and the barriers passed in that.
+
+        Returns None where the workers don't run through the same lines: in a batch, in a new worker, in another thread.
+        """
         if self._is_alone or not self._is_main_thread_of_worker():
             return None
         stay = current_stay()
@@ -396,6 +429,7 @@ class MainTasks:
     # -- waiting for the main worker -----------------------------------------------------------------------------
 
     def _wait_in_training(self, loop: "Loop", position: bytes) -> None:
+        """Wait until the main worker is past a position or this one takes over, and assist in joint tasks meanwhile."""
         while not loop.is_main:
             try:
                 task = self._await_answer(loop, position)
@@ -413,7 +447,10 @@ class MainTasks:
                 return
 
     def _await_answer(self, loop: "Loop", position: bytes) -> JointTask | None:
-        """Returns a joint task if the main worker begins one here; raises PeerLost."""
+        """Wait until the main worker is past a position, or begins a joint task there, which is then returned.
+
+        Raises PeerLost.
+        """
         mesh = loop.member.mesh
         wait = Wait(mesh, position)
         route = _route_in(loop) if self._do_all_wait else Route(loop.status.main_id, upstream=loop.status.main_id)
@@ -426,7 +463,10 @@ class MainTasks:
         return None if (number := wait.joint_task()) is None else _joint_tasks.get(number)
 
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:
-        """No view is entered until the next training, so each worker finds the one that leads by itself."""
+        """Wait after a training until the leading worker is past a position, or this one is the first that is left.
+
+        No view is entered until the next training, so each worker finds the one that leads by itself.
+        """
         mesh = stay.mesh
         client = stay.client
         deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)
@@ -453,7 +493,7 @@ class MainTasks:
                 return
 
     def _on_wait(self, mesh: Mesh) -> None:
-        """This worker waits for others: release those that wait for it, unless they are a section ahead."""
+        """Release the workers that wait for this one while it waits for others, unless they are a section ahead."""
         loop = self._loop()
         if loop is None:
             self._announcer.release(mesh, before=None)
@@ -467,11 +507,15 @@ class MainTasks:
 
 
 def _in_line(loop: "Loop") -> list[str]:
+    """Return those of the first two workers that aren't the main one. The first of them would take over."""
     return [worker_id for worker_id in loop.workers.ids[:2] if worker_id != loop.status.main_id]
 
 
 def _is_next_in_line(loop: "Loop") -> bool:
-    """Nobody waits where the main worker may block in a collective of torch's, and so can't release it."""
+    """Return whether this worker would take over from the main one, and may wait for it.
+
+    Nobody waits where the main worker may block in a collective of torch's, and so can't release it.
+    """
     return _in_line(loop)[:1] == [loop.workers.own_id] and loop.engine.computes_alone and not has_process_group()
 
 
@@ -486,7 +530,7 @@ def _route_after(stay: Stay) -> Route:
 
 
 def _has_finished(view: View, worker_id: str) -> bool:
-    """Whether a worker has come to the end of its script."""
+    """Return whether a worker has come to the end of its script."""
     return view.finished and worker_id in view.departed
 
 

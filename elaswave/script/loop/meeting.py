@@ -23,7 +23,10 @@ NUM_TAGS = 1 << 32
 
 
 class Meetings:
-    """Those between two trainings; `count` of them have begun. `meanwhile` is called again and again in each."""
+    """The barriers and gathers between two trainings, of which `count` have begun.
+
+    `meanwhile` is called again and again while a worker waits in one.
+    """
 
     def __init__(self, stay: Stay, meanwhile: Callable[[], None]) -> None:
         self.count = 0
@@ -38,19 +41,29 @@ class Meetings:
         self._attend("a barrier", is_ready=lambda: True)
 
     def gather(self, call: str, value: bytes) -> list[bytes]:
-        """Nobody passes before all have the values, as a survivor may need them from any other one."""
+        """Return the values of all workers.
+
+        No worker passes before all have the values, as a survivor may need them from any other one.
+        """
         tag = (self.stay.training_index * TAGS_PER_TRAINING + self.count) % NUM_TAGS
         gather = TreeGather(self._mesh, tag, self.stay.worker_ids, value)
         self._attend(call, is_ready=lambda: gather.advance(self._branches()))
         return gather.values()
 
     def release_neighbours(self) -> None:
-        """From the last meeting. To be called in every later wait, too: a failure may have cut some off."""
+        """Tell this worker's neighbours in a large job that the last meeting is over.
+
+        Call this in every later wait, too: a failure may have cut some of them off.
+        """
         if self._is_large:
             self._neighbours.update(self._branches().neighbours)
             self._tell(self._neighbours, PASSED_TAG, self._last_passed)
 
     def _attend(self, call: str, *, is_ready: Callable[[], bool]) -> None:
+        """Wait until this worker `is_ready` and all others have come to this meeting, or until it is to leave.
+
+        Raises DeadlineExceeded.
+        """
         self.count += 1
         number = NUMBER.pack(self.stay.training_index, self.count)
         have_all_come = self._ask_tree if self._is_large else self._ask_all
@@ -70,12 +83,14 @@ class Meetings:
             self.release_neighbours()
 
     def _ask_all(self, number: bytes) -> bool:
+        """Tell all other workers that this one has come to a meeting, and return whether they all have."""
         others = {*self.stay.worker_ids} - self.stay.gone() - {self._mesh.worker_id}
         self._tell(others, COME_TAG, number)
         notes = self._mesh.notes_with(COME_TAG)
         return all(notes.get(worker_id, b"") >= number for worker_id in others)
 
     def _ask_tree(self, number: bytes) -> bool:
+        """Tell the parent once this worker's subtree has come to a meeting, and return whether all workers have."""
         if self._mesh.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True
         branches = self._branches()
@@ -88,7 +103,10 @@ class Meetings:
         return branches.parent is None
 
     def _has_next_training_begun(self) -> bool:
-        """A member without the state may enter a view at any time, and so tells nothing."""
+        """Return whether other workers with the state have entered a newer view, as the next training does.
+
+        A member without the state may enter a view at any time, and so tells nothing.
+        """
         inbox = self._mesh.inbox
         return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.stay.worker_ids)
 

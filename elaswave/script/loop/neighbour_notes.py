@@ -17,17 +17,23 @@ Row = str | bool  # a note in base64; or whether one follows
 
 
 class Neighbours(NamedTuple):
-    """Numbers in the group of the workers: of those that hold this one's notes, and of those whose notes it holds."""
+    """The workers that hold this one's notes (`receivers`), and those whose notes it holds (`senders`).
+
+    Both are given as numbers in the group of the workers.
+    """
 
     receivers: Sequence[int] = ()
     senders: Sequence[int] = ()
 
     def notes_in(self, rows: Sequence[Row], large_notes: Mapping[int, bytes]) -> list[bytes]:
-        """Those of the senders."""
+        """Return the note of each sender, from its row or from the large notes."""
         return [_decoded(row) if isinstance(row := rows[peer], str) else large_notes[peer] for peer in self.senders]
 
     def exchange_large_notes(self, group: Group, own_note: bytes, rows: Sequence[Row]) -> dict[int, bytes]:
-        """Collective; raises PeerLost."""
+        """Exchange the notes that were too large for the rows, and return those received, by sender.
+
+        Collective; raises PeerLost.
+        """
         if all(type(row) is str for row in rows):
             return {}
         receivers = () if type(rows[group.rank]) is str else self.receivers
@@ -44,10 +50,12 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
 
 
 def row_for(note: bytes, num_workers: int) -> Row:
+    """Return a note as its row in base64, or True if it is too large for that and follows the reports."""
     return len(note) * num_workers > ROWS_BYTES_MAX or base64.b64encode(note).decode()
 
 
 def joined(first: bytes, second: bytes) -> bytes:
+    """Join two notes into one that `parts_of` splits again. It is empty if both are."""
     return len(first).to_bytes(SIZE_BYTES) + first + second if first or second else b""
 
 

@@ -32,7 +32,10 @@ OTHER_ACCUMULATION = (
 
 
 def planned_steps(run_folder: Path, weights_digest: int) -> int | None:
-    """The length of the first loop of the earlier run that has committed these weights; None if none is left."""
+    """Return the length of the first loop of the earlier run that has committed these weights.
+
+    Returns None if the events of that run aren't found.
+    """
     quoted_digest = f'"{weights_digest:016x}"'.encode()
     for run in folders.runs_before(run_folder)[:RUNS_MAX]:
         with suppress(OSError):
@@ -43,7 +46,7 @@ def planned_steps(run_folder: Path, weights_digest: int) -> int | None:
 
 
 def _contains(path: Path, text: bytes) -> bool:
-    """From the end, as a run is resumed from one of its last steps."""
+    """Return whether a file contains a text. It searches from the end, as runs resume from one of their last steps."""
     if not path.stat().st_size:
         return False
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
@@ -58,7 +61,11 @@ def _planned_in(path: Path) -> int | None:
 
 
 def check_step_size(loop: "Loop") -> None:
-    """The job has looked for a checkpoint of its own. The framework has counted its steps, so their size is fixed."""
+    """Refuse or warn if the steps may have another size than in a run that showed scripts a world size of 1.
+
+    This follows the job's search for a checkpoint of its own. The framework has counted its steps, so their size is
+    fixed.
+    """
     workers = loop.corrections.workers
     if workers == 1:
         return
@@ -74,7 +81,10 @@ def check_step_size(loop: "Loop") -> None:
 
 
 def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[str, int]]) -> None:
-    """`auto` takes one with other batches for that of another training, which it may be."""
+    """Warn if `auto` has passed over a checkpoint that has the same data in batches of another size.
+
+    `auto` takes it for that of another training, which it may be.
+    """
     member = loop.member
     if member.config.checkpoint.resume != folders.AUTO or member.config.checkpoint.folder or not loop.workers.is_first:
         return
@@ -86,6 +96,7 @@ def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[s
 
 
 def _check_resumed(loop: "Loop", state: Mapping[str, Any], other_sizes: Callable[[], Mapping[str, int]]) -> None:
+    """Raise ConfigError if the resumed checkpoint has had another batch size, and warn if the step size is in doubt."""
     folder = loop.member.checkpoints.origin
     assert folder is not None
     asked = batch_size_of(loop.batches.loader)

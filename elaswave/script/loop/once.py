@@ -34,7 +34,10 @@ Samples = dict[str, list[Any]]  # encoded for the journal, by loop and line
 
 @dataclass(slots=True)
 class Computation:
-    """Of a batch; `position`: step, pass, and the batch's number in the step."""
+    """One computation of a batch, with its calls of `step.once`.
+
+    `position` has the step, the pass, and the batch's number in the step.
+    """
 
     position: tuple[int, int, int]
     batch: Any
@@ -44,7 +47,7 @@ class Computation:
 
 
 def _line_of(caller: FrameType | None) -> str:
-    """By the text of the line, and by those of its callers."""
+    """Return a key for the calling line, made from its text and from the lines of its callers."""
     if caller is None:
         return ""
     text = linecache.getline(caller.f_code.co_filename, caller.f_lineno).strip()
@@ -52,6 +55,8 @@ def _line_of(caller: FrameType | None) -> str:
 
 
 class Once:
+    """Implements `step.once`: it keeps each batch's results, and samples of them for replays."""
+
     def __init__(
         self,
         member: Member,
@@ -76,7 +81,7 @@ class Once:
 
     @contextmanager
     def computing(self, step: int, pass_number: int, number: int, batch: Any) -> Iterator[None]:
-        """The script computes a batch in this context."""
+        """Attribute the calls of `step.once` in this context to a batch that the script computes."""
         computation = Computation((step, pass_number, number), batch)
         self._computation = computation
         try:
@@ -95,7 +100,7 @@ class Once:
     # -- results -----------------------------------------------------------------------------------------------
 
     def get(self, work: Callable[[], Any]) -> Any:
-        """The next result of the present batch."""
+        """Return the present batch's next result: the kept one, or else that of `work`."""
         computation = self._computation
         assert computation is not None
         computation.calls += 1
@@ -105,7 +110,7 @@ class Once:
         return result
 
     def get_shared(self, name: str, span: Span, work: Callable[[], Any], saved: Path | None = None) -> Any:
-        """A result that the batches of several steps may use; see `OnceStore.get`, and `reseed`."""
+        """Return a result that the batches of several steps may use; see `OnceStore.get`, and `reseed`."""
         computation = self._computation
         assert computation is not None
         self.is_used = True
@@ -116,12 +121,12 @@ class Once:
             computation.is_in_work = False
 
     def reseed(self, *position: int) -> None:
-        """What follows a result must draw the same numbers, whether the work for it has run here or not."""
+        """Seed all generators after a result, so that the same numbers follow whether its work has run here or not."""
         self._seed_generators(ONCE_SEEDS, *position)
         self._generators.seed(self._status.cursor.seed, ONCE_SEEDS, *position)
 
     def for_script(self, work: Callable[[], Any], caller: FrameType | None) -> Any:
-        """See `Step.once`."""
+        """Return the result for the script's call of `Step.once`, and keep a sample of it for replays."""
         line = self._key(_line_of(caller))
         computation = self._computation
         if computation is None:
@@ -153,22 +158,28 @@ class Once:
                 samples[key].append(encoded)
 
     def report(self) -> int | None:
-        """For the other workers: the first batch of which this one has new samples."""
+        """Return, for the other workers, the first batch of which this one has new samples; None if it has none."""
         return self._sampled_batch if self._new_samples else None
 
     def exchange(self, reports: Sequence[int | None]) -> Samples:
-        """The new samples of the worker with the first batch, as that is the one which a replay computes."""
+        """Broadcast and return the new samples of the worker with the first batch.
+
+        That is the batch which a replay computes.
+        """
         offers = [(number, member) for member, number in enumerate(reports) if number is not None]
         return states.broadcast(self._workers.group, self._new_samples, min(offers)[1]) if offers else {}
 
     def learn(self, samples: Samples) -> None:
-        """All workers have agreed on a pass, and the journal has its event."""
+        """Write new samples to the journal, once all workers have agreed on the pass and the journal has its event."""
         if samples:
             self._new_samples = {key: new for key, new in self._new_samples.items() if key not in samples}
             self._replay.record(ReplayKind.ONCE, lambda: samples)
 
     def stand_in(self, load: Callable[[], Any]) -> Any:
-        """The batch of a replay; it isn't loaded if the script keeps its batches, as their loader asks a server."""
+        """Return the batch for a replay: a sample if the script keeps its batches with `once`, or else a loaded one.
+
+        The loader of such batches asks a server, so it isn't used.
+        """
         samples = self._replay.once_samples.get(self._key(BATCH))
         return self._replay.decode(samples[0]) if samples else load()
 
@@ -176,6 +187,10 @@ class Once:
         self._replayed_calls.clear()
 
     def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:
+        """Return a sample in a replay or an abandoned step. Anywhere else outside of batches, raise ConfigError.
+
+        An abandoned step without a sample calls `work`.
+        """
         known_samples = self._replay.once_samples
         if self._status.step_is_abandoned and not known_samples.get(line):
             return work()  # nothing of this step counts
@@ -194,7 +209,10 @@ class Once:
         return self._replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
 
     def _likely_line(self, line: str) -> str:
-        """The script was edited before it resumed: the same line with other callers, or else the lines in order."""
+        """Return the known line that most likely stands for an unknown one, in a script that was edited and resumed.
+
+        That is the same line with other callers, or else the known lines are taken in order.
+        """
         known_lines = [key for key in self._replay.once_samples if key != self._key(BATCH)]
         for prefix in (line.rpartition(" ")[0], self._key("")):
             if lines := [key for key in known_lines if key.startswith(prefix)]:

@@ -47,7 +47,7 @@ class OptimizerHooks:
             handle.remove()
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        """Check that an optimizer is kept, and used at the right place."""
+        """Check that an optimizer is kept and used at the right place, and prepare the loop and engine for its step."""
         loop = self._loop
         loop.kept.check_optimizer(optimizer)
         self.has_stepped = True
@@ -70,6 +70,7 @@ class OptimizerHooks:
         loop.engine.before_optimizer(optimizer)
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Record a kept optimizer's step, and let a coming successor of the main worker get the new state."""
         loop = self._loop
         if self._was_noting_numbers and self._was_noting_numbers.pop():
             loop.replay.numbers.is_active = True
@@ -84,7 +85,10 @@ class OptimizerHooks:
 
 
 def _check_squares(optimizer: torch.optim.Optimizer, step: int) -> None:
-    """Only a pipeline squares gradients for an optimizer that `measures`; here the script must have done so."""
+    """Raise ConfigError if an optimizer that `measures` in this step finds a negative gradient.
+
+    It needs squared gradients. Only a pipeline squares them for it; here the script must have done so.
+    """
     measures: Any = getattr(optimizer, "measures", None)
     if not callable(measures) or not measures(step):
         return

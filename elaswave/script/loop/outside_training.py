@@ -32,7 +32,7 @@ def name_of(work: Callable[[], Any]) -> str:
 
 
 def try_write(write: Callable[[Path], None], path: Path) -> str:
-    """Returns why it has failed; empty if it hasn't."""
+    """Call `write` for a path, and return why it has failed; empty if it hasn't."""
     try:
         write(path)
     except (OSError, RuntimeError) as error:  # torch raises the latter when a disk is full
@@ -41,12 +41,14 @@ def try_write(write: Callable[[Path], None], path: Path) -> str:
 
 
 class OutsideTraining:
+    """Runs `job.on_main` and `job.save` outside of a training, and shares their results through the run folder."""
+
     def __init__(self, member: Member) -> None:
         self._member = member
         self._calls = Counter[str]()
 
     def on_main(self, work: Callable[[], Any]) -> Any:
-        """See `Job.on_main`."""
+        """Run `work` on the main worker, and return its result on all; see `Job.on_main`."""
         line = getattr(getattr(work, "__code__", None), "co_firstlineno", 0)  # all lambdas have the same name
         return self._run(f"job.on_main for {name_of(work)}, line {line}", work)
 
@@ -63,6 +65,10 @@ class OutsideTraining:
             raise OSError(problem)
 
     def _run(self, call: str, work: Callable[[], Any]) -> Any:
+        """Return the main worker's result of `work`: compute and write it on that worker, or else wait for its file.
+
+        Raises LaunchError if the file doesn't come in time.
+        """
         member = self._member
         if member.run_folder is None or not isinstance(member.client, NodeClient):
             return json.loads(json.dumps(work()))  # as other workers would get it
@@ -90,11 +96,14 @@ class OutsideTraining:
 
     @property
     def _stay(self) -> Stay | None:
-        """Behind a training, also where the next one has not begun."""
+        """The membership that this process has behind a training, also where the next one has not begun."""
         return current_stay() if self._member.has_finished else self._member.stay
 
     def _is_main(self) -> bool:
-        """A main worker that fails before the first training is started again; later it has successors."""
+        """Return whether this worker does the main worker's work now.
+
+        A main worker that fails before the first training is started again; later it has successors.
+        """
         member = self._member
         if (stay := self._stay) is not None:
             return main_tasks.takes_lead(stay) if stay.has_state else as_successor.is_main

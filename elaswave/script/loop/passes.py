@@ -22,7 +22,7 @@ UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}"
 
 
 class Call(NamedTuple):
-    """Of a collective by one rank; `answer` is a digest of what it got, and empty if it got nothing."""
+    """One rank's call of a collective. `answer` is a digest of what it got, and empty if it got nothing."""
 
     name: str
     value: Any
@@ -30,7 +30,7 @@ class Call(NamedTuple):
 
 
 class Report(NamedTuple):
-    """Of one rank's batch in a pass; it has no result unless it has `finished`."""
+    """The calls of one rank's batch in a pass. It has no result unless it has `finished`."""
 
     calls: Sequence[Call]
     finished: bool
@@ -38,7 +38,7 @@ class Report(NamedTuple):
 
 
 class Result(NamedTuple):
-    """Of a collective: its name, and the values by rank."""
+    """The result of a collective: its name, and the values by rank."""
 
     name: str
     values: Sequence[Any]
@@ -52,12 +52,15 @@ class Knowledge(NamedTuple):
     is_final: bool = False
 
     def with_result(self, result: Result) -> "Knowledge":
-        """That of the first collective that was not settled."""
+        """Return this knowledge with a certain result for the first collective that was not settled."""
         return Knowledge([*self.results[: self.settled], result, *self.results[self.settled + 1 :]], self.settled + 1)
 
 
 def copy_of(value: Any) -> Any:
-    """Collectives write into the tensors that they are given, and scripts into those that they get."""
+    """Return a copy of a value with its tensors cloned.
+
+    Collectives write into the tensors that they are given, and scripts into those that they get.
+    """
     return states.copy_state(value, torch.clone)
 
 
@@ -70,7 +73,10 @@ def _layout_of(value: Any) -> list[Any]:
 
 
 def after_pass(reports: Sequence[Report]) -> Knowledge:
-    """A call is settled if all calls before it were answered rightly on every rank."""
+    """Return what is known of a round's collectives after a pass, given the reports of its ranks.
+
+    A call is settled if all calls before it were answered rightly on every rank.
+    """
     by_call = [*zip(*(report.calls for report in reports), strict=False)]
     results = [Result(calls[0].name, [call.value for call in calls]) for calls in by_call]
     for index, calls in enumerate(by_call):
@@ -83,6 +89,7 @@ def after_pass(reports: Sequence[Report]) -> Knowledge:
 
 
 def _check_same_call(reports: Sequence[Report], index: int) -> None:
+    """Raise NotElastic if a rank calls another collective at this index, or has finished without calling one."""
     names = {rank: report.calls[index].name for rank, report in enumerate(reports) if index < len(report.calls)}
     caller = min(names, default=None)
     for rank, report in enumerate(reports if caller is not None else ()):
@@ -97,7 +104,7 @@ class _Unanswered(BaseException):
 
 
 class Attempt:
-    """One rank's batch in a pass."""
+    """One rank's batch in a pass, whose collectives are answered with known results or with guesses."""
 
     def __init__(self, rank: int, ranks: int, knowledge: Knowledge) -> None:
         self._rank = rank
@@ -107,6 +114,10 @@ class Attempt:
         self._may_guess = True
 
     def run(self, compute: Callable[[], Any]) -> Report:
+        """Call `compute`, and return its report, which is unfinished if a collective got no answer.
+
+        So it is after an error that a guess may have caused.
+        """
         try:
             return Report(self.calls, True, compute())
         except _Unanswered:
@@ -118,7 +129,10 @@ class Attempt:
 
     @contextmanager
     def without_guesses(self) -> Iterator[None]:
-        """For collectives before the batch's work, which a guess would waste."""
+        """End the attempt at a collective without a certain result in this context, in place of guessing.
+
+        This is for collectives before the batch's work, which a guess would waste.
+        """
         self._may_guess = False
         try:
             yield
@@ -126,6 +140,7 @@ class Attempt:
             self._may_guess = True
 
     def gather(self, name: str, value: Any) -> list[Any]:
+        """Record this rank's call, and return the values of all ranks: certain ones if known, or else a guess."""
         index = len(self.calls)
         results = self.knowledge.results
         known = results[index] if index < len(results) and results[index].name == name else None
@@ -141,7 +156,10 @@ class Attempt:
         return [value if rank == self._rank else copy_of(other) for rank, other in enumerate(values)]
 
     def _guess(self, own: Any, known: Result | None) -> list[Any]:
-        """An earlier value must fit this rank's, which stands in for it otherwise."""
+        """Return guessed values of all ranks: their earlier ones.
+
+        This rank's value stands in for one that is unknown, or whose shapes or dtypes differ from it.
+        """
         earlier = [own] * self._ranks if known is None else known.values
         layout = _layout_of(own)
         return [

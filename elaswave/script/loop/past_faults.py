@@ -12,13 +12,15 @@ from elaswave.script.loop.corrections import BARRIERS, SET_EPOCH, STAND_INS, VAL
 
 
 class Trait(Enum):
+    """A kind of run that a fault may have touched."""
+
     FRAMEWORK = auto()  # any of them, with several ranks
     SCRIPT_LOOP = auto()  # the script's own loop with Accelerate or Fabric
     SHARDED = auto()
 
 
 class Fault(NamedTuple):
-    """No checkpoint of the revision `gone_in`, or of a later one, was written by a build with this fault."""
+    """A corrected fault. No checkpoint of the revision `gone_in`, or of a later one, was written by a build with it."""
 
     subject: str
     gone_in: int

@@ -1,4 +1,4 @@
-"""Where a loop is: its cursor, and its position for the checkpoints that scripts and frameworks write themselves."""
+"""The position of a loop, for the checkpoints that scripts and frameworks write themselves."""
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -15,7 +15,7 @@ Position = Mapping[str, Any]  # see `Job.position`
 
 
 def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
-    """For the checkpoints of a framework, see `go_on`; None before a loop."""
+    """Return the loop's position for the checkpoints of a framework, or None before a loop; see `go_on`."""
     return _position(loop) | start_seed.marks() if loop.member.is_in_job else None
 
 
@@ -36,7 +36,10 @@ def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
 
 
 def position_for_script(loop: "Loop") -> dict[str, Any]:
-    """See `Job.position`; the last digits of a step's gradients depend on the scales of their sums."""
+    """Return the loop's position with the scales of the gradient sums; see `Job.position`.
+
+    The last digits of a step's gradients depend on these scales.
+    """
     return _position(loop) | {"exponents": loop.gradients.exponents}
 
 

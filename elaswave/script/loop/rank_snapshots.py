@@ -39,14 +39,18 @@ COMPARED_IN_PART = (
 
 
 class Meeting(StrEnum):
+    """The two places in a step at which the ranks leave their variables with their neighbours."""
+
     BETWEEN_STEPS = "between steps"
     REDUCTION = "reduction"  # of a step's gradients, within the script's last backward call
 
 
 class SafePoint(NamedTuple):
-    """Attributes:
-    serial: the same on all ranks, and larger for a later one.
-    place: in the journal, before the meeting's event; see `Replay.place`.
+    """A meeting at which all ranks have left their variables, so that a replacement can go on from it.
+
+    Attributes:
+        serial: the same on all ranks, and larger for a later one.
+        place: in the journal, before the meeting's event; see `Replay.place`.
     """
 
     serial: Sequence[int]
@@ -73,12 +77,14 @@ class Pending(NamedTuple):
 
 
 class RankSnapshots:
-    """Attributes:
-    point: None before the first.
-    results: of the collectives outside of batches since then; None if they were too large to be kept.
-    norms: that the framework's clipping has returned since then, each with its call site.
-    differing: paths in which this rank and a neighbour have ever differed.
-    for_checkpoint: by rank, encoded: what the next checkpoint stores, or what the loaded one had.
+    """Holds this rank's and its neighbours' variables at the last safe point, and the collectives' results since.
+
+    Attributes:
+        point: None before the first.
+        results: of the collectives outside of batches since then; None if they were too large to be kept.
+        norms: that the framework's clipping has returned since then, each with its call site.
+        differing: paths in which this rank and a neighbour have ever differed.
+        for_checkpoint: by rank, encoded: what the next checkpoint stores, or what the loaded one had.
     """
 
     schedules: Schedules
@@ -111,7 +117,7 @@ class RankSnapshots:
             self.schedules = Schedules(self._loop.kept, self._loop.script)
 
     def forget(self) -> None:
-        """The job has gone on without some ranks."""
+        """Forget the safe point when the ranks' mode changes, as when the job goes on without some ranks."""
         self.point = None
         self._pending = None
         self._members = []
@@ -123,9 +129,10 @@ class RankSnapshots:
             return self._own.capture(is_limited=is_limited)
 
     def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
-        """This rank's part of an exchange, after which all call `receive` or `settle_meeting`.
+        """Return this rank's row for a meeting, with the changes of its variables.
 
-        It is False if it would have to wait for a device, and may not.
+        All ranks then call `receive` or `settle_meeting` with the rows. The row is False if this rank would have to
+        wait for a device, and may not.
         """
         loop = self._loop
         reads: Sequence[PendingRead] = ()
@@ -147,14 +154,20 @@ class RankSnapshots:
         return row_for(note, len(loop.workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:
-        """Collective; raises PeerLost. All have offered notes; `commit` follows once all are known to have them."""
+        """Receive the neighbours' notes, after all ranks have offered theirs. Collective; raises PeerLost.
+
+        `commit` follows once all are known to have them.
+        """
         pending = self._pending
         assert pending is not None
         large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
 
     def _note_members(self) -> bool:
-        """Whether the neighbours have this rank's committed values: after a recovery they may lack some."""
+        """Choose new neighbours if the members have changed, and return whether they have this rank's committed values.
+
+        After a recovery they may lack some.
+        """
         loop = self._loop
         workers = loop.workers
         members = [loop.member.entered_epoch, len(workers.ids)]
@@ -167,7 +180,10 @@ class RankSnapshots:
         return self.point is not None and self.point.serial[:-1] == members
 
     def settle_meeting(self, rows: Sequence[Row]) -> bool:
-        """Collective; raises PeerLost. Returns whether the meeting is a safe point, as all could leave their values."""
+        """Make a meeting the safe point if all ranks could leave their values, and return whether they could.
+
+        Collective; raises PeerLost.
+        """
         if not all(rows):
             self._pending = None
             return False
@@ -178,7 +194,7 @@ class RankSnapshots:
         return True
 
     def commit(self) -> None:
-        """All ranks have come to the meeting, and have left their values."""
+        """Make the pending meeting the safe point, once all ranks have come to it and have left their values."""
         pending = self._pending
         self._pending = None
         if pending is None or not pending.rows:
@@ -204,13 +220,14 @@ class RankSnapshots:
         self.name_too_large(pending.capture.left_out)
 
     def name_too_large(self, paths: Collection[str]) -> None:
-        """Those that last, once."""
+        """Warn once of the lasting variables among these paths that are too large to be copied."""
         if untold := sorted(self._own.too_large.intersection(paths) - self._told):
             self._told.update(untold)
             if self._loop.is_main:
                 worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
 
     def note_result(self, result: Any) -> None:
+        """Log a collective's result for a replacement. The whole log is dropped beyond `RESULTS_BYTES_MAX`."""
         self._results_bytes += RESULT_BYTES + sum(getattr(leaf, "nbytes", RESULT_BYTES) for leaf in tree_leaves(result))
         if self._results_bytes > RESULTS_BYTES_MAX:
             self.results = None
@@ -221,14 +238,20 @@ class RankSnapshots:
         self.norms.append((call_site, copy_of(norm)))
 
     def note_update(self) -> None:
-        """The gradients and the old weights are about to be gone: keep what the script has made of them."""
+        """Capture the variables before the first update since the safe point.
+
+        The gradients and the old weights are about to be gone, so this keeps what the script has made of them.
+        """
         if self._before_update is None:
             self._before_update = self.capture()
             self._loop.ranks.step_copies.are_wanted |= not self.differing.isdisjoint(self._before_update.paths)
             self.sample_at("the update")
 
     def sample_at(self, place: str) -> None:
-        """Every rank comes to this place behind the backward pass."""
+        """Take digests of the variables at a place behind the backward pass, if a sample is due.
+
+        Every rank must come to this place.
+        """
         if self._samples.visit(place):
             capture = self.capture()
             self._samples.add(place, self._present_values(capture), capture.paths)
@@ -236,7 +259,10 @@ class RankSnapshots:
     # -- after a failure ---------------------------------------------------------------------------------------
 
     def settle(self, serials: Sequence[Any]) -> None:
-        """Collective. A survivor that was interrupted in a meeting takes its values, if another one has passed it."""
+        """Bring all survivors to the newest safe point after a failure. Collective.
+
+        A survivor that was interrupted in a meeting takes its values, if another one has passed it.
+        """
         newest = max(serials, key=lambda serial: serial or [])
         if serials.count(newest) == len(serials):
             return
@@ -263,7 +289,10 @@ class RankSnapshots:
         return loop.boundaries.is_between_steps or (self._is_behind_backward and loop.present_step is None)
 
     def _encoded_after_step(self) -> dict[int, bytes]:
-        """A missing rank has not come here, so it gets this rank's changes of what they have always had alike."""
+        """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.
+
+        A missing rank has not come here, so it gets this rank's changes of what they have always had alike.
+        """
         present = self._present_values(self.capture())
         alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
         held = {rank: values_of(values.encode()) for rank, values in self._held.items()}
@@ -284,21 +313,24 @@ class RankSnapshots:
             return values_of(self._own.committed.encode(), capture.encode())
 
     def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
-        """Of these ranks at the safe point, as far as this worker has them; it was `own_rank` there."""
+        """Return the variables of the `wanted` ranks at the safe point, as far as this worker has them.
+
+        This worker was `own_rank` there.
+        """
         known = self._held | {own_rank: self._own.committed}
         return {rank: as_tensor(values.encode()) for rank, values in known.items() if rank in wanted}
 
     def changed_paths(self) -> set[str]:
-        """Those that have other values than at the safe point."""
+        """Return the paths of the variables that have other values than at the safe point."""
         capture = self.capture()
         return self._present_values(capture).differing(self._own.committed, capture.paths)
 
     def paths_unlike(self, values: RankValues, paths: Collection[str]) -> set[str]:
-        """Those among some paths that have another value here."""
+        """Return those of the paths whose present value on this rank differs from that in `values`."""
         return self._present_values(self.capture()).differing(values, paths)
 
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
-        """Collective. What the replacements of these ranks need beside the state; see `RankCatchUp`."""
+        """Return what the replacements of these ranks need beside the state; see `RankCatchUp`. Collective."""
         loop = self._loop
         now = self.capture()
         capture = self._before_update or now
@@ -329,7 +361,7 @@ class RankSnapshots:
         }
 
     def adopt(self, point: SafePoint | None, package: Mapping[str, Any]) -> None:
-        """In a replacement, which has restored its rank's values."""
+        """Take the survivors' safe point and their logs since, in a replacement that has restored its rank's values."""
         self.point = point
         self.results = [*package["results"]]
         self.norms = [*package["norms"]]
@@ -337,7 +369,10 @@ class RankSnapshots:
         self.schedules.adopt(package["schedules"])
 
     def share_again(self) -> None:
-        """Collective. Replacements have joined, and a further failure may come before the next meeting."""
+        """Exchange all committed variables with the neighbours, after replacements have joined. Collective.
+
+        A further failure may come before the next meeting.
+        """
         self._members = []
         self._note_members()
         self._members = []
@@ -348,7 +383,7 @@ class RankSnapshots:
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def collect(self, *, at_safe_point: bool = False) -> None:
-        """Collective. Give the first worker the values of all ranks, as they are now or at the last safe point."""
+        """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective."""
         loop = self._loop
         workers = loop.workers
         missing = loop.ranks.missing
@@ -375,14 +410,21 @@ class RankSnapshots:
             self._name_compared_in_part([self._loop.ranks.own], self._overlooked_arrays(values))
 
     def restore(self, values: RankValues, paths: Collection[str] | None = None) -> None:
-        """Without `paths`, they are those that this rank has left at a safe point."""
+        """Set the script's variables to these values, or only those in `paths`.
+
+        Without `paths`, the values are those that this rank has left at a safe point, and a warning names any that may
+        lack a change.
+        """
         self._restore(values, paths)
         if paths is None:
             doubtful = [*self._own.compared_in_part(), *self._overlooked_arrays(values)]
             self._name_compared_in_part([self._loop.ranks.own], doubtful)
 
     def _overlooked_arrays(self, values: RankValues) -> list[str]:
-        """Another rank has changed them, perhaps through `.data`, and the values say nothing of them."""
+        """Return the paths of large arrays whose changes the values may lack.
+
+        Another rank has changed them, perhaps through `.data`, and the values say nothing of them.
+        """
         changed = self._loop.script.changes.changed_elsewhere - {*values.paths, *values.left_out}
         return [path for path in self._own.arrays_compared_in_part() if path in changed]
 

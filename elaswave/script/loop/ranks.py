@@ -42,9 +42,11 @@ IMITATED = (
 
 
 class Mode(NamedTuple):
-    """Attributes:
-    version: grows with each change; after a failure, the newest one that a survivor knows holds for all.
-    main_rank: in the view, of the worker that is the script's rank 0; None while ranks are imitated.
+    """Whether the script's ranks are real, with one worker each, or imitated.
+
+    Attributes:
+        version: grows with each change; after a failure, the newest one that a survivor knows holds for all.
+        main_rank: in the view, of the worker that is the script's rank 0; None while ranks are imitated.
     """
 
     version: int = 0
@@ -52,13 +54,15 @@ class Mode(NamedTuple):
 
 
 class Ranks:
-    """Attributes:
-    size: the world size of the script; 0 in a loop whose batches belong to no ranks.
-    obstacle: why the script's loop can't compute the batches of other ranks, if it can't.
-    has_evaluated: by shares, since the last step began.
-    owes_checkpoint: one was due while a rank was missing.
-    is_waiting: for replacements, which this worker admits where it is.
-    is_pass_void: ranks were given up within the present pass, which begins anew.
+    """Maps the script's ranks to workers, and makes the survivors wait for a missing rank or give it up.
+
+    Attributes:
+        size: the world size of the script; 0 in a loop whose batches belong to no ranks.
+        obstacle: why the script's loop can't shrink, that is, compute the batches of other ranks; None if it can.
+        has_evaluated: the ranks have each evaluated their share since the last step began.
+        owes_checkpoint: a checkpoint was due while a rank was missing.
+        is_waiting: this worker waits for replacements, which it admits where it is.
+        is_pass_void: ranks were given up within the present pass, which begins anew.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -90,6 +94,7 @@ class Ranks:
 
     @property
     def are_several(self) -> bool:
+        """Whether the ranks are real, and there is more than one."""
         return self.are_real and self.size > 1
 
     @property
@@ -99,29 +104,38 @@ class Ranks:
 
     @property
     def own(self) -> int:
+        """The rank that this worker is for the script."""
         return self.rank_of(self._loop.workers.own_id)
 
     @property
     def turn_after_main(self) -> int:
-        """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
+        """The place of this worker in the order in which the workers get batches.
+
+        The main worker is first, so it prints losses of the same batches.
+        """
         if self.are_real:
             return self.own
         workers = self._loop.workers
         return (workers.ids.index(workers.own_id) - workers.ids.index(self._loop.status.main_id)) % len(workers.ids)
 
     def rank_of(self, worker_id: str) -> int:
+        """Return the rank that a worker is for the script, which may differ from its rank in the view."""
         if self.sharded.size:
             return self._loop.workers.ids.index(worker_id)
         view = self._loop.member.view
         return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 else 0
 
     def _swapped(self, rank: int) -> int:
-        """A survivor that has become the main worker stays it, and has changed places with rank 0."""
+        """Convert a rank of the view to the script's rank, or back.
+
+        A survivor that has become the main worker stays it, and has changed places with rank 0.
+        """
         main_rank = self.mode.main_rank or 0
         return 0 if rank == main_rank else rank or main_rank
 
     @property
     def missing(self) -> list[int]:
+        """The real ranks that have no worker; empty while ranks are imitated, or this worker lacks the state."""
         workers = self._loop.workers
         if not (self.are_real and workers.has_state) or len(workers.ids) >= self.size:
             return []
@@ -129,6 +143,7 @@ class Ranks:
 
     @property
     def _are_coming(self) -> bool:
+        """Whether every missing rank has a replacement that is being started, or is in the newest view."""
         client = self._loop.member.client
         return {*map(self._swapped, (*client.coming_ranks, *client.newest_view.ranks()))}.issuperset(self.missing)
 
@@ -138,7 +153,10 @@ class Ranks:
         return 0 in self.missing and self._are_coming and not self._stands_in
 
     def admissible(self, worker_ids: Sequence[str]) -> list[str]:
-        """Further workers than ranks would make the job imitate them, which not every script allows."""
+        """Return those of these workers that have the state, or may be given it.
+
+        Further workers than ranks would make the job imitate the ranks, which not every script allows.
+        """
         with_state = self._loop.workers.ids
         if self.sharded.size and self.obstacle:
             return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
@@ -149,11 +167,12 @@ class Ranks:
         return [worker_id for worker_id in worker_ids if worker_id in with_state or self.rank_of(worker_id) in wanted]
 
     def gather_by_rank(self, activity: str, rank: int, value: Any) -> list[Any]:
-        """For a collective of the script: pairs of rank and value, in order of rank. Raises PeerLost.
+        """Gather a value of each rank for a collective of the script, as pairs of rank and value in order of rank.
 
         Tensors on the model's device travel as its gradients do. An aborted collective of a device leaves arbitrary
         bytes, so neither the value nor the result may come from one that is not confirmed.
         Once a worker has begun to reduce gradients, they pass through the host: NCCL needs the same order on all.
+        Raises PeerLost.
         """
         workers = self._loop.workers
         group = workers.group
@@ -188,7 +207,11 @@ class Ranks:
             self._switch(None)
 
     def choose_mode(self) -> None:
-        """Between two steps, where all workers know the same members."""
+        """Make the ranks real if each has exactly one worker, and imitate them otherwise.
+
+        Several ranks are real only if the journal is recorded. This is called between two steps, where all workers know
+        the same members.
+        """
         loop = self._loop
         view = loop.member.view
         if not self.size or view is None:
@@ -205,6 +228,7 @@ class Ranks:
             self.adopt_mode(self.mode.version + 1, main_rank)
 
     def adopt_mode(self, version: int, main_rank: int | None) -> None:
+        """Switch to a mode if it is newer than the present one. That voids a pass that is under way."""
         if version <= self.mode.version:
             return
         self.mode = Mode(version, main_rank)
@@ -213,7 +237,7 @@ class Ranks:
         self.snapshots.forget()
 
     def state(self) -> list[Any]:
-        """For a new worker."""
+        """Return what a new worker must know about the ranks, for its `load`."""
         flags = self._loop.collectives.state(), self.has_evaluated, self.owes_checkpoint
         return [*self.mode, *flags, self.snapshots.for_checkpoint]
 
@@ -224,11 +248,14 @@ class Ranks:
         self.mode = Mode(version, main_rank)
 
     def follow_journal(self, main_rank: int | None) -> None:
-        """In a replay."""
+        """Set the mode in a replay to the one that the journal has recorded."""
         self.mode = Mode(0, main_rank)
 
     def begin_step(self) -> None:
-        """Raises LaunchError if ranks were given up, and the script can't go on without them."""
+        """Reset the records of the last step, before a new one.
+
+        Saves and raises LaunchError if ranks were given up, and the script can't go on without them.
+        """
         if self._why_imitated and not self.are_real and self.obstacle is not None:
             self._save_and_end(f"{self._why_imitated}, and {self.obstacle}")
         self.sharded.begin_step()
@@ -237,14 +264,17 @@ class Ranks:
         self.snapshots.for_checkpoint = {}
 
     def begin_evaluation(self) -> None:
-        """Each rank does its own part of it."""
+        """Record that an evaluation begins, of which each rank does its own part."""
         self.has_evaluated = True
         self.catch_up.before_evaluation()
 
     # -- collectives -------------------------------------------------------------------------------------------
 
     def meet(self, work: Callable[[], Any]) -> Any:
-        """Run a collective outside of batches with all ranks; None if some were given up."""
+        """Run a collective outside of batches with all ranks, and return its result; None if some were given up.
+
+        It waits for missing ranks, and is repeated after a failure.
+        """
         workers = self._loop.workers
         while True:
             self.wait(is_in_collective=True)
@@ -262,7 +292,7 @@ class Ranks:
     # -- a rank is missing -------------------------------------------------------------------------------------
 
     def report(self) -> dict[str, Any]:
-        """For the other members, in a recovery."""
+        """Return this worker's mode, safe point and knowledge of collectives, for the other members in a recovery."""
         point = self.snapshots.point
         collectives = self._loop.collectives
         return {
@@ -290,7 +320,7 @@ class Ranks:
             loop.collectives.adopt_log(states.broadcast(group, own_log, source, loop.member.device))
 
     def wait(self, *, is_in_collective: bool = False) -> None:
-        """Until all ranks are there, or the missing ones are given up.
+        """Wait until all ranks are there, or the missing ones are given up.
 
         Within a pass, survivors may be at different collectives. Anywhere else all are at the same place.
         """
@@ -312,7 +342,10 @@ class Ranks:
             loop.waiting.end()
 
     def wait_for_main(self) -> None:
-        """The script asks for the main worker. The leader can't come back here, so it waits to know who answers."""
+        """Make the leading survivor wait until rank 0's replacement is in the view, or else stand in for it.
+
+        The script has asked for the main worker. The leader can't come back to this line, so it must know who answers.
+        """
         loop = self._loop
         member = loop.member
         deadline = Deadline(loop.waiting.limit_s, member.recorder.clock)
@@ -335,6 +368,7 @@ class Ranks:
         wait_a_moment(loop)
 
     def _wait_a_moment(self, *, is_in_collective: bool) -> None:
+        """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll."""
         loop = self._loop
         member = loop.member
         ranks = f"rank {', '.join(map(str, self.missing))}"
@@ -349,6 +383,7 @@ class Ranks:
             self._let_successor_join()
 
     def _give_up(self, ranks: str, why: str, *, is_stopped: bool, is_in_collective: bool) -> None:
+        """End the wait for missing ranks: imitate them, or save and end if the script can't go on so. Collective."""
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
         own_obstacle = str(self.obstacle or "") if loop.status.is_computing else ""
@@ -378,7 +413,7 @@ class Ranks:
         self._save_and_end(why)
 
     def _stop(self) -> NoReturn:
-        """Within a pass that can't be finished, so the job stops after the step before."""
+        """Stop the job after the previous step, from within a pass that can't be finished."""
         loop = self._loop
         loop.buffers.end_batch(None)
         loop.present_step = None

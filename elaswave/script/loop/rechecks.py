@@ -35,12 +35,15 @@ class Recheck(NamedTuple):
 
 
 class Rechecks:
-    """Attributes:
-    pending: what this worker has still to compute before its own batches.
-    num_compared: batches of the present step whose results were compared.
-    can_be_served: whether one worker can compute a batch of a sharded model while the others only send their shards.
-    checker: the index of that worker, if the present pass has such a check.
-    is_hurried: the present step is offered again after a loss, as all workers know.
+    """Decides which batches of others this worker computes again, and compares all workers' results.
+
+    Attributes:
+        pending: what this worker has still to compute before its own batches.
+        num_compared: batches of the present step whose results were compared.
+        can_be_served: whether one worker can compute a batch of a sharded model while the others only send their
+            shards.
+        checker: the index of that worker, if the present pass has such a check.
+        is_hurried: the present step is offered again after a failure, as all workers know.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -63,22 +66,29 @@ class Rechecks:
 
     @property
     def _can_swap_batches(self) -> bool:
-        """A worker has only its own lanes of a stream, and experts mix the gradients of their group's batches."""
+        """Whether a worker can compute another one's batch, and get the same gradients.
+
+        It can't if it has only its own lanes of a stream, or if experts mix the gradients of their group's batches.
+        """
         return not isinstance(self._loop.batches.stream, ShardedStream) and self._loop.assignment.batches_at_once == 1
 
     @property
     def _num_teams(self) -> int:
-        """A team computes a batch: one worker, or a model-parallel group."""
+        """The number of teams. A team computes a batch: it is one worker, or a model-parallel group."""
         return len(self._loop.workers.ids) // self._loop.assignment.partners
 
     @property
     def reviews_proofs(self) -> bool:
-        """Whether a majority could tell a faulty processor from a script whose batches don't repeat."""
+        """Whether a failed determinism check is reviewed by the other workers.
+
+        That needs a majority, which could tell a faulty processor from a script whose batches don't repeat.
+        """
         loop = self._loop
         has_majority = loop.engine.computes_alone and len(loop.workers.ids) > 2
         return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
+        """Return the checks of a step: the referee's, as far as this loop can repeat batches."""
         checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
         ranks = self._loop.ranks
         if checks is NO_CHECKS:
@@ -93,7 +103,10 @@ class Rechecks:
         return replace(checks, batches=tuple(number and number % ranks.size for number in checks.batches))
 
     def _checks_of_newcomers(self, step: int, num_batches: int) -> Checks | None:
-        """If a step is checked only because of them, and not all workers have to compute for that."""
+        """Return reduced checks for a step that is checked only because of new workers; otherwise None.
+
+        It is None, too, if all workers have to compute for that.
+        """
         loop = self._loop
         docket = self.referee.docket
         chance = chance_of_check(self.referee.share, num_batches, self._num_teams)
@@ -112,7 +125,10 @@ class Rechecks:
 
     @property
     def _may_repeat_batches(self) -> bool:
-        """While a script's own loop has all ranks, only on request; and never if its batches call collectives."""
+        """Whether batches may be computed again for a check.
+
+        While a script's own loop has all ranks, they may only on request; and never if its batches call collectives.
+        """
         loop = self._loop
         ranks = loop.ranks
         if loop.collectives.size and loop.script.visible_every:
@@ -125,12 +141,15 @@ class Rechecks:
         return chance_of_check(self.referee.share, self._num_batches, self._num_teams)
 
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
-        """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
+        """Return the batches of others that this worker will compute in a step, so that they are loaded in advance."""
         turn = self._loop.assignment.turn
         return [number for number in self._checks_of(step, num_batches).batches[turn : turn + 1] if number is not None]
 
     def begin_training(self) -> None:
-        """This worker begins with the state. A sharded one would lack rows if fewer workers started the script."""
+        """Start the referee on an initial worker, with a digest of the initial state unless that is sharded.
+
+        A sharded state would lack shards if fewer workers started the script.
+        """
         loop = self._loop
 
         def digest_state() -> int:
@@ -149,6 +168,7 @@ class Rechecks:
             self.skip_drawn_checks(step)
 
     def begin_anew(self, step: int, num_batches: int) -> None:
+        """Forget the results of this pass, and plan which batches this worker computes for a check or an inquiry."""
         self._results = {}
         self._step = step
         self._num_batches = num_batches
@@ -169,12 +189,18 @@ class Rechecks:
         return _place_in_script(self._loop.script.frames())
 
     def note_noise(self) -> None:
-        """No worker repeats the bits of another. A user who has asked for checks gets their verdict on that."""
+        """Stop the checks, as kernels are not deterministic and no worker repeats the bits of another.
+
+        If the user has asked for checks, they go on and give their verdict on that.
+        """
         if not self.referee.is_asked_for:
             self.referee.docket = replace(self.referee.docket, is_stopped=True)
 
     def skip_drawn_checks(self, step: int) -> None:
-        """All workers compute a pass anew after a loss: a check that it has only by chance would delay it further."""
+        """Drop the checks that a pass has only by chance.
+
+        All workers compute the pass anew after a failure, and a check would delay it further.
+        """
         docket = self.referee.docket
         if self._chance_of_check() < 1 and docket.inquiry is None and not docket.forces(step):
             self._checks = NO_CHECKS
@@ -190,7 +216,7 @@ class Rechecks:
         return self._checks.audits_sums and self._loop.member.is_exact and len(self._loop.workers.ids) > 1
 
     def is_compared(self, number: int) -> bool:
-        """Whether another worker computes this batch, too."""
+        """Return whether another worker computes this batch, too."""
         return number in self._checks.batches
 
     # -- this worker's results ---------------------------------------------------------------------------------
@@ -202,7 +228,7 @@ class Rechecks:
         return [read for results in self._results.values() for digests in results for read in digests.pending_reads()]
 
     def report(self) -> dict[str, Any]:
-        """Empty in most steps."""
+        """Return this worker's digests by batch, and whether it checks the sums. It is empty in most steps."""
         if self._checks is NO_CHECKS and not self._results:
             return {}
         totals = {str(number): [digests.total for digests in results] for number, results in self._results.items()}
@@ -211,7 +237,10 @@ class Rechecks:
     # -- the results of all workers: each method returns a ruling if the pass can't go on as it is ---------------
 
     def review_weights(self, states: Sequence[Mapping[str, Any]]) -> Ruling | None:
-        """`states`: the reports of `StateComparison`, which are about the last step."""
+        """Compare the workers' weights after the last step, and return a ruling if they are wrong.
+
+        `states` are the reports of `StateComparison`.
+        """
         loop = self._loop
         digests = {state["weights"] for state in states} - {""}
         if len(digests) == 1:
@@ -224,13 +253,15 @@ class Rechecks:
         return self._rule_on(finding, chance=1.0)
 
     def doubts_processor(self, failed_proofs: Sequence[int | None]) -> bool:
-        """Whether a batch that hasn't repeated its gradients leads to an inquiry, and isn't refused.
+        """Return whether a batch that hasn't repeated its gradients leads to an inquiry, and isn't refused.
 
-        `failed_proofs`: of each worker, the number of such a batch. What a script carries, or a kernel, hits several.
+        `failed_proofs` has, for each worker, the number of a batch that has failed the determinism check, or None.
+        Only one worker may have one: state that a script carries, or a kernel, would hit several.
         """
         return sum(number is not None for number in failed_proofs) == 1 and self.reviews_proofs
 
     def review_proofs(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
+        """Return a ruling that opens an inquiry if `doubts_processor` holds for these failed determinism checks."""
         if not self.doubts_processor(failed_proofs):
             return None
         workers = self._loop.workers
@@ -239,7 +270,11 @@ class Rechecks:
         return self.referee.set_inquiry(workers, max(number or 0 for number in failed_proofs))
 
     def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
-        """`had_results`: of their collectives. Guesses do unless the gradients depend on them."""
+        """Compare the digests of repeated batches, and return a ruling if they differ or an inquiry is open.
+
+        `had_results`: the repetitions had the true results of their collectives. Guesses do as well, unless the
+        gradients depend on them.
+        """
         loop = self._loop
         referee = self.referee
         if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
@@ -281,19 +316,22 @@ class Rechecks:
         return None if finding is None else self._rule_on(finding, self.referee.share)
 
     def _rule_on(self, finding: Finding, chance: float) -> Ruling:
-        """`chance`: that a step has the check that has led to the finding."""
+        """Return the referee's ruling on a finding.
+
+        `chance` is the probability that a step has the check that has led to the finding.
+        """
         loop = self._loop
         steps_repeat = loop.member.is_exact and not loop.once.is_used  # its results of past steps are gone
         return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """The pass counts."""
+        """Count the compared batches of a pass that all have agreed on, and postpone the checks that it has missed."""
         if any(reports):
             self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
             self._postpone_missed_checks(reports)
 
     def _postpone_missed_checks(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """The worker that was to check a new one may have failed."""
+        """Move the check of a new worker to the next step if it was missed, as the checking worker may have failed."""
         loop = self._loop
         newcomers = self.referee.docket.newcomers_in(self._step)
         results = [report.get("results", {}) for report in reports]
@@ -310,10 +348,10 @@ class Rechecks:
         return self._checks is not NO_CHECKS and self.referee.share > 0 and step is not None and step.whole
 
     def refuse_update(self, suspects: tuple[str, ...], step: int) -> None:
-        """The optimizers of these workers are outvoted in a step that doesn't count yet; all workers call this.
+        """Take back a step that doesn't count yet, in which the suspects' optimizers are outvoted.
 
-        One suspect leaves; the others go back to a checkpoint, or raise PeerLost. With several there is no majority,
-        and the job ends.
+        All workers call this. One suspect leaves; the others go back to a checkpoint, or raise PeerLost. With several
+        there is no majority, and the job ends.
         """
         workers = self._loop.workers
         self._loop.move_to(step - 1)
@@ -326,7 +364,10 @@ class Rechecks:
 
 
 def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> list[dict[str, list[int]]]:
-    """For each team, by batch, the digest of each computation; each partner has reported that of its own gradients."""
+    """Return for each team, by batch, the digest of each computation.
+
+    It combines those that the team's partners have reported of their own gradients.
+    """
     results = [report.get("results", {}) for report in reports]
     teams = [results[first : first + partners] for first in range(0, len(results), partners)]
     return [{number: _joint_digests(team, number) for number in team[0]} for team in teams]

@@ -1,7 +1,7 @@
-"""A script asks for something that is not elastic when it has trained too much to begin again: its state is saved.
+"""Saves the state when a script is refused as not elastic after it has trained too much to begin again.
 
-So it is if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone may be refused
-or fail, at any line. So the workers don't communicate here: a file in the run folder tells the others.
+The state is also saved if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone
+may be refused or fail, at any line. So the workers don't communicate here: a file in the run folder tells the others.
 """
 
 import sys
@@ -35,22 +35,33 @@ WEIGHTS_FILE = "weights.pt"
 
 
 class LateRefusal:
+    """Saves the last step, or at least the weights, when a refusal or an error of the script ends the job."""
+
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._is_done = False
         self._remedy = CHANGE_REFUSED
 
     def watch(self) -> None:
-        """This worker has the state. A refusal may come after the training, too; this doesn't keep it in memory."""
+        """Install the handler that saves on an uncaught error, once this worker has the state.
+
+        A refusal may come after the training, too. The handler doesn't keep the training in memory.
+        """
         exit_report.on_uncaught_error = partial(_save_if_alive, weakref.ref(self))
 
     def save_uncaught(self, error: BaseException) -> None:
-        """A job that a framework holds is left only later, at the process's exit."""
+        """Call `save` for an uncaught error, unless a worker's failure may have caused it.
+
+        This can't wait until the job is left: one that a framework holds is left only at the process's exit.
+        """
         if not self._loop.engine.may_stem_from_failure(error):
             self.save(error)
 
     def save(self, error: BaseException) -> None:
-        """The script ends with an error: save if a refusal or an error ends the job, here or in another worker."""
+        """Save the state of a script that ends with an error, if that ends the job.
+
+        The cause may be a refusal or an error, here or in another worker.
+        """
         loop = self._loop
         member = loop.member
         folder = member.run_folder
@@ -76,7 +87,10 @@ class LateRefusal:
             self._save_last(folder)
 
     def _save_after_error(self, folder: Path, error: Exception) -> None:
-        """Under torchrun the script might not have had this error, and would then have saved its work."""
+        """Save the state after the script's own error, if the job ends with it or may end without repeating that code.
+
+        Under torchrun the script might not have had this error, and would then have saved its work.
+        """
         loop = self._loop
         self._remedy = MEND_ERROR
         with suppress(OSError):
@@ -88,7 +102,10 @@ class LateRefusal:
             self._save_share(folder, is_first=_create(self._saved_file(folder)))
 
     def _ends_job(self, error: Exception) -> bool:
-        """Report the error, and wait for the job's verdict. Of workers that fail together, the last one hears it."""
+        """Report the error, wait for the job's verdict, and return whether the job ends with it.
+
+        Of workers that fail together, the last one hears the verdict.
+        """
         client = self._loop.member.client
         client.report_error(report_of(error).error)
         try:
@@ -104,7 +121,7 @@ class LateRefusal:
 
     @property
     def _has_other_holders(self) -> bool:
-        """Whether the state outlives this worker."""
+        """Whether another worker with the state is still in the job."""
         workers = self._loop.workers
         return bool({*workers.ids} & {*self._loop.member.client.newest_view.worker_ids()} - {workers.own_id})
 
@@ -116,6 +133,10 @@ class LateRefusal:
         self._save_share(folder, is_first=is_first)
 
     def _save_share(self, folder: Path, *, is_first: bool) -> None:
+        """Save this worker's part of the last state.
+
+        That is its shard; or if it `is_first`, the unsharded state, or failing that the weights.
+        """
         engine = self._loop.engine
         member = self._loop.member
         member.checkpoints.stop_estimate.begin_saving()
@@ -135,7 +156,10 @@ class LateRefusal:
             self._save_weights(folder / WEIGHTS_FILE)
 
     def close_open_step(self) -> str:
-        """A replicated state has no snapshot, so a step counts if it has changed the weights. Returns what to tell."""
+        """Count or drop an unfinished step before a last checkpoint, and return a caveat for the message.
+
+        A replicated state has no snapshot, so the step counts if it has changed the weights.
+        """
         loop = self._loop
         step = loop.present_step
         if step is None:
@@ -149,14 +173,17 @@ class LateRefusal:
         return ", without what the script would still have changed in that step"
 
     def write_checkpoint(self) -> None:
-        """The last one of this job, also if it writes no others."""
+        """Write the last checkpoint of this job, also if it writes no others. No older one is removed for it."""
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
         checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # it must not cost an ordinary one
         self._loop.saver.save()
 
     def _save_checkpoint(self, caveat: str) -> None:
-        """Of several writers, the last one completes the checkpoint, and tells of it."""
+        """Write the last checkpoint, and log the command that resumes from it.
+
+        Of several writers, the last one completes the checkpoint, and tells of it.
+        """
         member = self._loop.member
         checkpoints = member.checkpoints
         self.write_checkpoint()
@@ -180,6 +207,7 @@ def _save_if_alive(reference: "weakref.ref[LateRefusal]", error: BaseException) 
 
 
 def _create(path: Path) -> bool:
+    """Create an empty file, and return False if it exists already."""
     try:
         path.touch(exist_ok=False)
     except FileExistsError:

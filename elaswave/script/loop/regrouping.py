@@ -57,6 +57,7 @@ class Regrouping:
         return self.take_recovery_fields() if workers.has_state else None
 
     def take_recovery_fields(self) -> RecoveryFields:
+        """Return the fields for the event of a recovery, and count this worker's arrival as reported."""
         fields: RecoveryFields = {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": self._workers.bytes_received}
         self._loop.admission.is_unreported = False
         return fields
@@ -85,7 +86,10 @@ class Regrouping:
         loop.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
-        """Batches that a member has computed before an agreement that others have passed are in the sums already."""
+        """Move this worker to the newest agreement that any member has passed, and redistribute the open batches.
+
+        Batches that a member has computed before an agreement that others have passed are in the sums already.
+        """
         workers = self._workers
         newest = max(report["agreements"] for report in reports.values())
         if workers.has_state:
@@ -99,7 +103,7 @@ class Regrouping:
         self.set_members(batches)
 
     def regroup(self, worker_ids: tuple[str, ...]) -> None:
-        """These members have the state from now on; all members call this."""
+        """Make these members the ones that have the state, and form their groups. All members call this."""
         workers = self._workers
         workers.ids = worker_ids
         workers.has_state = workers.own_id in worker_ids
@@ -110,7 +114,10 @@ class Regrouping:
         self._member.world().barrier()
 
     def make_groups(self) -> None:
-        """Those that the engine needs; they can be used after a barrier."""
+        """Form the group of all members, that of the active ones, and those that the engine needs.
+
+        They can be used after a barrier.
+        """
         groups = {WORLD: GroupSpec(self._member.world().members)}
         if self._workers.has_state:
             groups |= {ACTIVE: GroupSpec(self._workers.ids), **self._loop.engine.subgroups(self._workers.ids)}
@@ -119,12 +126,18 @@ class Regrouping:
     # -- their order, and the main worker ----------------------------------------------------------------------
 
     def set_members(self, batches_done: Mapping[str, Any]) -> None:
-        """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
+        """Redistribute the open batches among these members, and choose the main worker.
+
+        `batches_done` has, by worker id, the batches of the pass that each has computed; None counts as none.
+        """
         self._loop.assignment.redistribute(batches_done)
         self.choose_main()
 
     def choose_main(self) -> None:
-        """The members with the state may be others."""
+        """Choose the main worker among the members with the state, which may have changed.
+
+        If the role passes to this worker, it takes over the logs and the trackers.
+        """
         loop = self._loop
         before = loop.status.main_id
         stay = self._member.stay
@@ -136,7 +149,11 @@ class Regrouping:
             loop.trackers.take_over()
 
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
-        """The one that has run the script's setup as the main worker; otherwise the one that is it, or the first."""
+        """Return the id of the main worker among these workers.
+
+        It is the one that has run the script's setup as the main worker; otherwise rank 0 if ranks are real, the one
+        that is the main worker already, or the first.
+        """
         member = self._member
         ranks = self._loop.ranks
         if ranks.are_several:
@@ -148,9 +165,10 @@ class Regrouping:
         return next(filter(worker_ids.__contains__, (member.view.main if member.view else "", *candidates)))
 
     def in_order(self, worker_ids: Sequence[str], main_id: str) -> tuple[str, ...]:
-        """By rank; but where torch has these workers as its group, the main one is its rank 0, as libraries save there.
+        """Return the workers by rank, but with the main one first where torch has these workers as its group.
 
-        It changes places with the first worker, each with its partners; so all others stay beside their neighbours.
+        Libraries save on torch's rank 0. So the main worker changes places with the first one, each with its partners;
+        all others stay beside their neighbours.
         """
         view = self._member.view
         if view is None or self._loop.engine.computes_alone:

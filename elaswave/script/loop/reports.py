@@ -23,6 +23,8 @@ LACKS_STEPS = "the run's events lack some steps"
 
 
 class Reports:
+    """Writes a loop's config and the events of its steps to the run folder."""
+
     _epochs: Epochs
 
     def __init__(self, member: "Member", workers: "ActiveWorkers") -> None:
@@ -110,11 +112,14 @@ class Reports:
             member.recorder.flush_deferred()
 
     def _size_fields(self, step: "Step") -> SizeFields:
-        """The number of batches in a step, if the config says something else."""
+        """Return the event field with the number of batches in a step, if the config says something else."""
         return {} if len(step.batches) == self._batches_per_step else {"of": len(step.batches)}
 
     def _end_fields(self) -> CommitFields:
-        """Which loop it is, and its last step, if it is known and the config says something else."""
+        """Return the commit's fields that say which loop it is, and whether the step follows a loaded checkpoint.
+
+        They also have the loop's last step, if that is known and the config says something else.
+        """
         epochs = self._epochs
         is_new = self._loop_index or epochs.ends_with_data or epochs.last_step != self._first_last_step
         fields: CommitFields = {"loop": self._loop_index + 1} if self._loop_index else {}

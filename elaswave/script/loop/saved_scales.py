@@ -16,7 +16,7 @@ ATTENTION_KEY = "elaswave_attention"  # there, too, unless the run has torch's o
 
 
 def with_scales(value: Any, steps_done: int, exponents: Sequence[int], attention: str = "") -> Any:
-    """A value of the script, with the scales in each state of an optimizer; the script's own stays as it is."""
+    """Return a value of the script with the scales added to each optimizer state in it. The original isn't changed."""
     if type(value) in (list, tuple):
         return type(value)(with_scales(part, steps_done, exponents, attention) for part in value)
     if type(value) is not dict:
@@ -38,7 +38,7 @@ def take_scales(optimizers: Iterable[Optimizer], steps_done: int) -> list[int] |
 
 
 def take_attention(optimizers: Iterable[Optimizer]) -> str:
-    """As `take_scales`, for the name of the attention."""
+    """Remove the name of the attention from optimizers that have loaded one, and return it; empty if none has."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     names = [name for group in groups for name in group.pop(ATTENTION_KEY, ())]
     return names[0] if names else ""

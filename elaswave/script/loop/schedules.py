@@ -1,4 +1,4 @@
-"""Where the learning rates stood at a safe point. A replacement steps them from there, as the survivors have done."""
+"""Records the learning rates at a safe point. A replacement steps them from there, as the survivors have done."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -22,13 +22,14 @@ class Schedules:
         self._noted: dict[str, Any] = {}
 
     def note(self) -> None:
+        """Record the present options of the optimizers, and the states of the schedulers."""
         self._noted = {
             "groups": [[_options_of(group) for group in optimizer.param_groups] for optimizer in self._kept.optimizers],
             "schedulers": {name: scheduler.state_dict() for name, scheduler in self._schedulers.items()},
         }
 
     def noted(self) -> dict[str, Any]:
-        """As far as it can be sent."""
+        """Return the recorded options and states, as far as they can be sent."""
         schedulers = self._noted.get("schedulers", {})
         groups = self._noted.get("groups", [])
         return {
@@ -37,6 +38,7 @@ class Schedules:
         }
 
     def restore(self, noted: Mapping[str, Any]) -> None:
+        """Set the optimizers' options and the schedulers to what `noted` has returned."""
         for optimizer, groups in zip(self._kept.optimizers, noted["groups"], strict=False):
             for group, options in zip(optimizer.param_groups, groups, strict=False):
                 group.update(options)
@@ -45,10 +47,11 @@ class Schedules:
                 self._schedulers[name].load_state_dict(state)
 
     def adopt(self, noted: Mapping[str, Any]) -> None:
+        """Take another worker's `noted` as this one's record, without applying it."""
         self._noted = dict(noted)
 
 
 def _options_of(group: Mapping[str, Any]) -> dict[str, Any]:
-    """A rate that is a tensor changes in place."""
+    """Return a parameter group's options. Tensors are cloned, as a rate that is a tensor changes in place."""
     options = ((name, value) for name, value in group.items() if name not in ("params", "param_names"))
     return {name: value.clone() if isinstance(value, torch.Tensor) else value for name, value in options}

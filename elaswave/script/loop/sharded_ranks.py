@@ -35,7 +35,7 @@ class Point(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where the job has left the variables of its ranks, and with which workers."""
+    """The loop and step at which the job has left the variables of its ranks, and the workers that it had then."""
 
     loop_index: int
     step: int
@@ -43,16 +43,20 @@ class Place(NamedTuple):
 
 
 class Interruption(NamedTuple):
+    """A step that a failure has hit, and why the script can't repeat it."""
+
     step: int
     why_unrepeatable: str
 
 
 class ShardedRanks:
-    """Attributes:
-    had_all: the present or last step has had a worker for each rank.
-    feeding_ids: of the iterators through which the script's loop gets its batches.
-    interruption: of the last step that a failure has hit, if the script can't repeat it.
-    is_script_ahead: of the safe point, from which the job's last checkpoint is to go on.
+    """Keeps each rank's variables with the snapshot of a sharded model's step, and restores them after a failure.
+
+    Attributes:
+        had_all: the present or last step has had a worker for each rank.
+        feeding_ids: of the iterators through which the script's loop gets its batches.
+        interruption: of the last step that a failure has hit, if the script can't repeat it.
+        is_script_ahead: of the safe point, from which the job's last checkpoint is to go on.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -86,6 +90,7 @@ class ShardedRanks:
 
     @property
     def are_complete(self) -> bool:
+        """Whether this is a sharded loop with exactly one worker for each rank."""
         return 0 < self.size == len(self._loop.workers.ids)
 
     @property
@@ -100,6 +105,7 @@ class ShardedRanks:
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
     def capture_behind(self, step: "Step") -> None:
+        """Capture the variables behind a step's code, if the job has all ranks and the script is still in its loop."""
         is_safe_point = self.are_complete and not self._loop.status.is_behind_loop
         self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
 
@@ -112,19 +118,28 @@ class ShardedRanks:
         return [] if self._capture is None else [*self._capture.pending_reads()]
 
     def offer(self) -> Row | None:
-        """When the reads are done."""
+        """Return this rank's row with the variables from `capture_behind`; None if there are none.
+
+        Call this when the pending reads are finished.
+        """
         capture = self._capture
         self._behind_step = None
         return None if capture is None else self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS, capture)
 
     def receive(self, rows: Sequence[Any]) -> None:
-        """Collective; raises PeerLost. A step counts only when all have come to a later collective."""
+        """Receive the neighbours' variables of a step, if every rank has offered a row. Collective; raises PeerLost.
+
+        They aren't committed yet, as a step counts only when all have come to a later collective.
+        """
         if None not in rows:
             self._loop.ranks.snapshots.receive(rows)
             self._arriving = self._here
 
     def _settle(self) -> None:
-        """Whether the last step counts is certain by now."""
+        """Make the received variables the safe point if their step counts, or else drop them.
+
+        Call this only once it is certain whether the last step counts.
+        """
         arriving = self._arriving
         self._arriving = None
         if arriving is not None and arriving.step == self._loop.member.step:
@@ -140,7 +155,10 @@ class ShardedRanks:
     # -- between two steps -------------------------------------------------------------------------------------
 
     def report(self) -> list[Any] | None:
-        """Only at the start of a loop, or with other workers, have the variables to be left again."""
+        """Return this worker's input to `review` between two steps; None in any other kind of loop.
+
+        It has the variables only at the start of a loop, or with other workers, when they have to be left again.
+        """
         if not self.size:
             return None
         self._settle()
@@ -149,7 +167,10 @@ class ShardedRanks:
         return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
 
     def review(self, reports: Sequence[Any]) -> None:
-        """Collective; raises PeerLost."""
+        """Decide between two steps whether ranks are awaited, and once all are there, give each its variables.
+
+        These are then left with the neighbours as a new safe point. Collective; raises PeerLost.
+        """
         self._awaited_after = -1
         if not self.size:
             return
@@ -178,7 +199,11 @@ class ShardedRanks:
         self._note_point(self._here)
 
     def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
-        """What the survivors have changed since the safe point, the failed rank would have changed, too."""
+        """Give the workers that are new in these ranks the ranks' variables of the safe point. Collective.
+
+        What the survivors have changed since is left out, as the failed rank would have changed it, too. `is_witness`:
+        this worker has the newest safe point.
+        """
         loop = self._loop
         snapshots = loop.ranks.snapshots
         own_row = None
@@ -199,7 +224,7 @@ class ShardedRanks:
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def collect(self) -> None:
-        """Collective. Give the first worker the variables of all ranks, for a checkpoint."""
+        """Give the first worker the variables of all ranks, for a checkpoint. Collective."""
         if not self.size:
             return
         self._settle()
@@ -209,7 +234,10 @@ class ShardedRanks:
             self._collect_safe_point()
 
     def collect_before_end(self) -> None:
-        """Collective. The job ends or restarts in the midst of the script."""
+        """Gather all ranks' variables of the safe point, as the job ends or restarts in the midst of the script.
+
+        Collective.
+        """
         if self.size:
             self._settle()
             self._collect_safe_point()
@@ -225,7 +253,10 @@ class ShardedRanks:
     # -- the script can't go on where it is --------------------------------------------------------------------
 
     def note_interruption(self, step: "Step", *, was_left: bool) -> bool:
-        """The code of a step has run, which may not count. Returns whether the script can repeat it."""
+        """Return whether the script can repeat a step whose code has run but may not count.
+
+        If it can't, the reason is recorded in `interruption`.
+        """
         loop = self._loop
         if not self.size or self._place != self._here._replace(step=step.number - 1):
             return True
@@ -243,14 +274,20 @@ class ShardedRanks:
         return not why
 
     def review_interruptions(self, reports: Sequence[Any]) -> None:
-        """Collective, when the survivors have their last snapshot. `reports`: the `interruption` of each."""
+        """Restart all workers, or end the job, if a failure has undone a step that some script can't repeat.
+
+        Collective, when the survivors have their last snapshot. `reports` has the `interruption` of each.
+        """
         for step, why in filter(None, reports):
             if step > self._loop.member.step:
                 self._loop.script.return_to_step()
                 self._restart_or_end(UNREPEATABLE.format(step=step, why=why))
 
     def before_collective(self) -> None:
-        """Of the script; raises PeerLost. No other worker can run what a failed one had to do behind its loop."""
+        """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
+
+        No other worker can run what the failed one had to do behind its loop. Raises PeerLost.
+        """
         loop = self._loop
         if not self.size or loop.is_in_step:
             return
@@ -262,7 +299,10 @@ class ShardedRanks:
             loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.obstacle is not None)
 
     def begin_step(self) -> None:
-        """Raises LaunchError if the wait for ranks was in vain, and the script can't go on without them."""
+        """Record whether the step has a worker for each rank.
+
+        Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
+        """
         self.had_all = self.are_complete
         if self.are_awaited and (obstacle := self._loop.ranks.obstacle) is not None:
             self._loop.engine.end_at_snapshot(f"the job lacks a rank, as no replacement has come, and {obstacle}")
@@ -273,7 +313,10 @@ class ShardedRanks:
         self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)
 
     def _num_coming(self) -> int | None:
-        """Collective. The replacements that are no members yet; None if a restart would lack ranks."""
+        """Return the number of replacements that are no members yet. Collective.
+
+        Returns None if a restart is impossible, or would lack ranks.
+        """
         member = self._loop.member
         num_coming = member.restart.agree_on_coming(self._loop.workers.group)
         num_members = 0 if member.view is None else len(member.view.members)

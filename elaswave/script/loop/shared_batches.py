@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class BatchTotals(NamedTuple):
-    """Over the batches of all workers; `miscounted` has their numbers, unless each was computed once."""
+    """The total weight, and the means and sums of logged numbers, over the batches of all workers.
+
+    `miscounted` has the numbers of the batches, unless each was computed exactly once.
+    """
 
     weight: float
     means: dict[str, float]
@@ -25,6 +28,7 @@ class BatchTotals(NamedTuple):
     miscounted: list[int] | None = None
 
     def check(self, num_batches: int) -> None:
+        """Raise CorruptState unless each batch was computed exactly once."""
         if (numbers := self.miscounted) is not None:
             raise CorruptState(f"the workers have computed the batches {numbers}, and not each of {num_batches} once")
 
@@ -106,11 +110,11 @@ class SharedBatches:
         self._own_collected[self._loop.assignment.current] = value
 
     def __getitem__(self, name: str) -> float:
-        """Mean of a logged number over all batches, weighted by `weigh`; the same on every worker."""
+        """Return the mean of a logged number over all batches, weighted by `weigh`; the same on every worker."""
         return self._value_of(self.means, name)
 
     def total(self, name: str) -> float:
-        """The sum of a number given to `log`, over all batches; the same on every worker."""
+        """Return the sum of a number given to `log`, over all batches; the same on every worker."""
         return self._value_of(self.totals, name)
 
     def _value_of(self, values: Mapping[str, float], name: str) -> float:
@@ -124,11 +128,11 @@ class SharedBatches:
         )
 
     def _journal_results(self) -> list[Any]:
-        """For the journal; see `_take_journal_results`."""
+        """Return the means, totals and collected values for the journal; see `_take_journal_results`."""
         return [dict(self.means), dict(self.totals), self._loop.replay.encode(self.collected)]
 
     def _take_journal_results(self, results: Sequence[Any] | None) -> None:
-        """In a replay: take what the batches of the others have led to."""
+        """Take the means, totals and collected values from the journal, in a replay."""
         if results is not None:
             self.means, self.totals, collected = results[:3]
             self.collected = self._loop.replay.decode(collected) or []
@@ -142,7 +146,7 @@ class SharedBatches:
         return {"weight": self._weight, "logged": self._logged}
 
     def _exchange_collected(self) -> list[Any]:
-        """The collected values of all workers, in order of batch."""
+        """Gather the collected values of all workers, and return them in order of batch. Collective."""
         loop = self._loop
         values = dict[int, Any]()
         group = loop.workers.group
@@ -154,7 +158,10 @@ class SharedBatches:
         return [values[number] for number in sorted(values)]
 
     def _batch_totals(self, num_batches: int) -> Summary:
-        """One worker gets the results of all batches, and the others only their `BatchTotals`."""
+        """Return this worker's batch results as a summary for an exchange.
+
+        One worker gets the results of all batches, and the others only their `BatchTotals`.
+        """
         assignment = self._loop.assignment
         own_results = [
             [assignment.place_of(number), result["weight"], result["logged"]]
@@ -169,7 +176,7 @@ class SharedBatches:
 
 
 def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
-    """Logged numbers that are still on a device."""
+    """Return the read that brings the logged numbers that are still on a device to the host."""
     entries = [(result["logged"], name) for result in done.values() for name in result["logged"]]
     on_device = [(logged, name) for logged, name in entries if isinstance(logged[name], torch.Tensor)]
 
@@ -181,7 +188,10 @@ def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
 
 
 def add_up(results: Sequence[Sequence[Any]], num_batches: int) -> BatchTotals:
-    """Means and sums of logged numbers, in order of batch; each result has a batch's number, weight and log."""
+    """Return the means and sums of logged numbers, added in order of batch.
+
+    Each result has a batch's number, weight and log.
+    """
     in_order = sorted(results, key=lambda result: result[0])
     if (numbers := [number for number, _, _ in in_order]) != [*range(num_batches)]:
         return BatchTotals(0.0, {}, {}, miscounted=numbers)

@@ -37,7 +37,7 @@ class Steps(Iterator[Step]):
             self.is_running = False
 
     def __len__(self) -> int:
-        """Steps of the whole loop, also if some of them are done already.
+        """Return the number of steps of the whole loop, also if some of them are done already.
 
         Raises:
             TypeError: the data does not tell its length.

@@ -12,7 +12,10 @@ from elaswave.links.group import Group
 
 
 class SparseGradients:
-    """Of one pass over a step's batches; `parameters` are the same on all workers."""
+    """Tracks which rows had sparse gradients in one pass over a step's batches.
+
+    `parameters` are the same on all workers.
+    """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._parameters = parameters
@@ -20,11 +23,11 @@ class SparseGradients:
 
     @property
     def indices(self) -> Collection[int]:
-        """Of the parameters that have had a sparse gradient here."""
+        """The indices of the parameters that have had a sparse gradient on this worker."""
         return self._rows.keys()
 
     def make_dense(self) -> None:
-        """A batch has been computed."""
+        """Make the sparse gradients of a computed batch dense, and record which rows they had."""
         for index, parameter in enumerate(self._parameters):
             if parameter.grad is not None and parameter.grad.is_sparse:
                 gradient = parameter.grad.coalesce()
@@ -37,11 +40,11 @@ class SparseGradients:
         return self._rows[index]
 
     def report(self) -> dict[str, int]:
-        """The number of sparse dimensions, by parameter."""
+        """Return the number of sparse dimensions, by parameter."""
         return {str(index): rows.dim() for index, rows in self._rows.items()}
 
     def exchange(self, group: Group, reports: Sequence[Mapping[str, int]]) -> dict[int, torch.Tensor]:
-        """Where the batches of all workers had entries, by parameter."""
+        """Return, by parameter, in which rows the batches of any worker had entries. Collective."""
         dimensions = {int(index): number for report in reports for index, number in report.items()}
         rows = {index: self._rows_of(index, number).clone() for index, number in sorted(dimensions.items())}
         for counts in rows.values():
@@ -49,7 +52,7 @@ class SparseGradients:
         return rows
 
     def make_sparse(self, rows: Mapping[int, torch.Tensor]) -> None:
-        """The parameters have got the dense gradients of the whole step."""
+        """Turn the dense gradients of the whole step into sparse ones, with the rows that `exchange` has returned."""
         for index, counts in rows.items():
             parameter = self._parameters[index]
             if (gradient := parameter.grad) is not None:

@@ -31,7 +31,7 @@ RESUMES_TWICE = (
 
 
 def state_of(loop: "Loop") -> dict[str, Any]:
-    """Everything that a new worker or a later run needs to continue. The keys are those of checkpoints."""
+    """Return everything that a new worker or a later run needs to continue. The keys are those of checkpoints."""
     return {
         "step": loop.member.step,
         "agreed": loop.workers.agreements,
@@ -57,6 +57,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
 
 
 def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
+    """Move the loop to the step, seeds and next batch of a state, and adopt its rules."""
     seed, script_seed = state.get("seed", (loop.member.config.training.seed, loop.cursor.script_seed))
     loop.move_to(
         state["step"], seed=seed, script_seed=script_seed, steps_before=state["before"], next_batch=state.get("place")
@@ -67,7 +68,10 @@ def adopt_position(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 
 def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
-    """`saved`: a state or a position."""
+    """Adopt the numerics, attention and rules of a saved state or position.
+
+    The first worker warns of what differs from the release that has saved it.
+    """
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
     loop.collectives.were_imitated = loop.corrections.had_imitated_collectives(saved)
@@ -93,7 +97,7 @@ def _traits_of(loop: "Loop") -> list[Trait]:
 
 
 def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
-    """Older checkpoints lack some keys."""
+    """Continue with what `state_of` has returned. Older checkpoints lack some keys."""
     choose_denormals(loop.member, Denormals(state.get("denormals", Denormals.KEEP)))
     adopt_position(loop, state)
     loop.older_batches_per_step = state.get("per_step", 0)
@@ -112,7 +116,10 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 
 
 def script_state_of(loop: "Loop") -> dict[str, Any]:
-    """What checkpoints have beyond `state_of`; new workers get it by a replay."""
+    """Return what checkpoints have beyond `state_of`: the journal and the script's variables.
+
+    New workers get these by a replay.
+    """
     with omissions.tolerated(LACKS_VARIABLES):
         return _whole_script_state(loop)
     return loop.replay.stored(lambda: None) | {"lacks_variables": True}
@@ -138,7 +145,10 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
 
 
 def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
-    """The training goes on from a checkpoint, of which this has at least what it says of the script."""
+    """Take the journal of the checkpoint that the training goes on from, and hold the script's variables for later.
+
+    `checkpoint` has at least the entries about the script; `restore_script_state` sets the variables.
+    """
     inherited = {name: checkpoint.get(name) for name in INHERITED}
     loop.inherited_script_state = inherited
     loop.script.changes.skipped_paths.update(inherited["skipped_paths"] or ())
@@ -153,7 +163,7 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
 
 
 def restore_script_state(loop: "Loop") -> None:
-    """The script of a resumed run has come to the place of its checkpoint."""
+    """Give the script of a resumed run its variables, once it has come to the place of its checkpoint."""
     inherited = loop.inherited_script_state
     loop.inherited_script_state = {}
     if inherited.get("causes") and loop.is_main and (loop.status.first_index or not loop.replay.has_inherited):
@@ -180,7 +190,10 @@ def restore_script_state(loop: "Loop") -> None:
 
 
 def _by_view_rank(loop: "Loop", of_ranks: Mapping[int, Any]) -> dict[int, Any]:
-    """After a restart, the main worker may have any rank of the view. It will change places with rank 0."""
+    """Return the ranks' values by rank in the view, in place of the script's rank.
+
+    After a restart, the main worker may have any rank of the view. It will change places with rank 0.
+    """
     view = loop.member.view
     main_rank = (view and view.rank_of(view.main)) or 0
     return {{0: main_rank, main_rank: 0}.get(rank, rank): values for rank, values in of_ranks.items()}

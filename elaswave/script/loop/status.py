@@ -1,4 +1,4 @@
-"""Where a worker is in the loops of its script: the value that the parts of a loop share."""
+"""The place of a worker in the loops of its script: the value that the parts of a loop share."""
 
 from dataclasses import dataclass
 
@@ -23,22 +23,25 @@ class Cursor:
 
 
 class LoopStatus:
-    """Attributes:
-    index: number of the loop that the script is in, from 0.
-    first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
-    main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
-    is_founder: no worker had a state when this one began, and its loop has not begun yet.
-    weight_digests: has the digest of all weights after the last step, if they were compared.
-    is_left: the script has left its loop within the present step.
-    is_behind_loop: it had gone on from there when the last step was committed.
-    is_ending: the script has come to the end of its training.
-    step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
-    is_recomputing: the present or next step is offered again after a failure; all workers have run its code to its end.
-    is_silent: so no worker is told that it is the main one.
-    has_asked_for_main: the script has asked that in the present step.
-    is_computing: the script is in the loop over a step's batches.
-    open_batch: the number in its step of the batch that the script has got, if any.
-    cursor: only the loop changes it; others call `Loop.move_to`.
+    """The place of this worker in the loops of its script, and its role there.
+
+    Attributes:
+        index: number of the loop that the script is in, from 0.
+        first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
+        main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
+        is_founder: this is an initial worker: none had a state when it began, and its loop has not begun yet.
+        weight_digests: has the digest of all weights after the last step, if they were compared.
+        is_left: the script has left its loop within the present step.
+        is_behind_loop: it had gone on from there when the last step was committed.
+        is_ending: the script has come to the end of its training.
+        step_is_abandoned: a member has failed in this step, which will be offered again; nothing counts until then.
+        is_recomputing: the present or next step is offered again after a failure; all workers have run its code to its
+            end.
+        is_silent: so no worker is told that it is the main one.
+        has_asked_for_main: the script has asked that in the present step.
+        is_computing: the script is in the loop over a step's batches.
+        open_batch: the number in its step of the batch that the script has got, if any.
+        cursor: only the loop changes it; others call `Loop.move_to`.
     """
 
     def __init__(self, member: Member, workers: ActiveWorkers, replay: Replay) -> None:
@@ -81,5 +84,5 @@ class LoopStatus:
 
     @property
     def weights_digest(self) -> str:
-        """Of all weights after the last step, if known; waits until a device has computed it."""
+        """The digest of all weights after the last step; empty if unknown. It waits until a device has computed it."""
         return f"{self.weight_digests.total:016x}" if self.weight_digests.results() else ""

@@ -49,11 +49,13 @@ class Site:
 
 
 class Steering:
-    """Attributes:
-    obstacle: why the training must not go on without a rank, as all workers have learned between two steps.
-    finding: the same, as this worker has found it.
-    is_monitored: whether the framework acts on a metric that the script has logged.
-    monitors_metric_object: it acts on one that gathers its own states, as those of torchmetrics do.
+    """Tracks which of the script's collectives may steer the training, and so must not lack a rank.
+
+    Attributes:
+        obstacle: why the training must not go on without a rank, as all workers have learned between two steps.
+        finding: the same, as this worker has found it.
+        is_monitored: whether the framework acts on a metric that the script has logged.
+        monitors_metric_object: it acts on one that gathers its own states, as those of torchmetrics do.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -81,14 +83,20 @@ class Steering:
         return self._sites.setdefault(key, site)
 
     def note_true_values(self, site: Site, values: Collection[Any]) -> None:
-        """Compare those of all ranks at the 1st, 2nd, 4th and so on visit, as that waits for a device."""
+        """Record whether the values of all ranks differ at a site whose result may steer the training.
+
+        They are compared only at the 1st, 2nd, 4th and so on visit, as that waits for a device.
+        """
         site.visits += 1
         if site.escape and not site.has_differed and site.visits.bit_count() == 1 and not self._are_alike(values):
             site.has_differed = True
             self.finding = self.finding or str(site)
 
     def review_stand_in(self, site: Site, frame: FrameType | None, present: Collection[Any]) -> str:
-        """Return a warning, if one is due for a result that is made from these values; or raise NotElastic."""
+        """Return the warning, if one is due, for a collective's result that is made without a missing rank.
+
+        Raises NotElastic if the training must not go on with it. `present` has the values that it is made from.
+        """
         loop = self._loop
         if not site.escape:
             return ""
@@ -104,6 +112,7 @@ class Steering:
         return WEIGHTS_MAY_DIFFER.format(steers=site)
 
     def learn(self, findings: Collection[str]) -> None:
+        """Agree on one of the workers' findings as the reason why the training needs all ranks."""
         self.obstacle = max(findings)
         self.finding = self.obstacle
 

@@ -88,12 +88,12 @@ class Step(SharedBatches):
 
     @property
     def _next_batch(self) -> BatchPosition:
-        """The batch that follows this step's."""
+        """The position of the batch that follows this step's last one."""
         return self.epoch, self.batches.stop
 
     @property
     def batch_number(self) -> int:
-        """In the loop over batches: the index of the current one in its epoch, as from `enumerate(loader)`.
+        """The index of the current batch in its epoch, as from `enumerate(loader)`, within the loop over batches.
 
         Example:
             for step in job.steps(loader, batches_per_step=4):
@@ -133,7 +133,10 @@ class Step(SharedBatches):
         return [*position, loop.member.size, loop.ranks.mode.main_rank, loop.ranks.sharded.had_all]
 
     def _before_backward(self) -> float:
-        """A batch adds its gradients to those of its rank's earlier ones; returns the factor for its loss."""
+        """Put back the gradients of the rank's earlier batches, and return the factor for this batch's loss.
+
+        The backward pass then adds to them. The factor is 1 unless the batch's rank has several batches in the step.
+        """
         loop = self._loop
         size = loop.ranks.size
         if not (size and loop.status.is_computing and loop.assignment.counts) or loop.replay.is_on:
@@ -146,6 +149,7 @@ class Step(SharedBatches):
     # -- a pass ------------------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[Any]:
+        """Run one pass: yield this worker's batches, and then reduce the gradients of all workers."""
         loop = self._loop
         caller = next(loop.script.frames(), None)
         if successor.setup.is_running:
@@ -185,7 +189,10 @@ class Step(SharedBatches):
         loop.replay.resume()
 
     def _any_batch(self) -> Iterator[Any]:
-        """For a step that will be offered again: the script may use variables that it sets in the loop over batches."""
+        """Yield the first batch, without effect, in a step that will be offered again.
+
+        The script may use variables that it sets in the loop over batches.
+        """
         batch = self._loop.batches.get((self.epoch, self.batches[0]))
         with self._loop.opening(0):
             yield batch
@@ -213,7 +220,7 @@ class Step(SharedBatches):
         return sums
 
     def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
-        """Until every batch is in the sums once, or the step is abandoned."""
+        """Yield batches and reduce their results, until every batch is in the sums once or the step is abandoned."""
         while True:
             try:
                 self._loop.engine.before_batches()
@@ -250,7 +257,10 @@ class Step(SharedBatches):
     # -- computing ---------------------------------------------------------------------------------------------
 
     def _exchange_counts(self) -> None:
-        """After a failure, each batch was either counted by a survivor, or is now among those of one."""
+        """Load this worker's batches, and exchange the values that `_count_first` has asked for, if it has.
+
+        After a failure, each batch was either counted by a survivor, or is now among the batches of one.
+        """
         if self._count_of is None:
             return
         loop = self._loop
@@ -263,6 +273,10 @@ class Step(SharedBatches):
         self._counts.update(loop.workers.exchange(activity, counts=concatenation(own_counts)).summaries["counts"])
 
     def _compute_own_batches(self, sums: Sums) -> Iterator[Any]:
+        """Yield this worker's remaining batches and fillers, and accumulate the gradients of those that count.
+
+        A batch comes twice if the determinism check is due.
+        """
         loop = self._loop
         for is_last in loop.assignment.own_batches():
             if loop.ranks.is_pass_void:
@@ -300,7 +314,10 @@ class Step(SharedBatches):
                 loop.gradients.discard()  # they would become part of the next batch's
 
     def _accumulate(self, sums: Sums, number: int, *, is_last: bool) -> None:
-        """Only the sum over ranks is exact. A real rank keeps its floats until the scales are known to fit."""
+        """Add a batch's gradients to the sums, or set them aside if its rank has a further batch in this step.
+
+        Only the sum over ranks is exact. A real rank keeps its floats until the scales are known to fit.
+        """
         ranks = self._loop.ranks
         of_rank = self._rank_gradients
         of_rank.put_back()
@@ -316,7 +333,7 @@ class Step(SharedBatches):
         sums.accumulate(weight, is_last=is_last, may_overwrite=not ranks.are_real)
 
     def _accumulate_again(self, sums: Sums) -> None:
-        """With other scales, and without running the script's batches again."""
+        """Sum this rank's kept gradients again with other scales, without running the script's batches again."""
         of_rank = self._rank_gradients
         sums.begin(len(self.batches))
         of_rank.put_back()
@@ -332,14 +349,20 @@ class Step(SharedBatches):
         loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.size)
 
     def _load_filler(self, number: int) -> Any:
-        """As under torchrun, it is an early batch of the epoch."""
+        """Load a batch that only fills the last round. As under torchrun, it is an early batch of the epoch.
+
+        For a stream, it is a copy of the step's last batch.
+        """
         batches = self._loop.batches
         if batches.stream is None:
             return batches.get_without_processes((self.epoch, (number - len(self.batches)) % self.batches.stop))
         return copy.deepcopy(self._load(len(self.batches) - 1))
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
-        """Only the digests of their gradients stay. They come first, while the sums are empty and take no memory."""
+        """Yield the batches that this worker computes only for a check, and keep just the digests of their gradients.
+
+        They come first, while the sums are empty and take no memory.
+        """
         loop = self._loop
         while loop.rechecks.pending and (loop.assignment.missing() or not loop.engine.computes_alone):
             number, log = loop.rechecks.pending[0]
@@ -366,7 +389,10 @@ class Step(SharedBatches):
             loop.rechecks.add_result(number, digests)
 
     def _load(self, number: int) -> Any:
-        """Before each batch: write what a device has finished, and hear of lost members."""
+        """Return a batch of the step by its number.
+
+        Before that, write the events that a device has finished, and poll for failed members.
+        """
         if number >= len(self.batches):
             return self._load_filler(number)
         loop = self._loop
@@ -383,7 +409,10 @@ class Step(SharedBatches):
         return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
 
     def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
-        """The first of two computations of a batch; only the digests of its gradients stay."""
+        """Yield a batch for the first of the determinism check's two computations.
+
+        Only the digests of its gradients stay.
+        """
         loop = self._loop
         watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
         loop.gradients.is_first_of_proof = True
@@ -395,7 +424,10 @@ class Step(SharedBatches):
         loop.buffers.end_batch(None)
 
     def _guard_of_first_batch(self) -> Watcher:
-        """Until a batch has been proved, the script may yet wait for other workers in it."""
+        """Return a context that refuses torch's collectives in a batch; None if it isn't needed.
+
+        Until a batch has passed the determinism check, the script may yet wait for other workers in it.
+        """
         loop = self._loop
         return NoCommunication() if loop.must_prove and loop.engine.computes_alone and has_process_group() else None
 
@@ -419,14 +451,20 @@ class Step(SharedBatches):
         self._sparse.make_dense()
 
     def _collectives(self, sums: Sums) -> CollectiveGroup | None:
-        """What transports gradients of this step, as far as that is known; None if there is only one worker."""
+        """Return the group that transports this step's gradients, as far as that is known.
+
+        Returns None if there is only one worker.
+        """
         workers = self._loop.workers
         return workers.carrier.present(workers.group, sums.device) if len(workers.ids) > 1 else None
 
     # -- reducing ----------------------------------------------------------------------------------------------
 
     def _finish_batches(self, sums: Sums) -> bool:
-        """Exchange the results of all workers. False: batches are still to be computed, here or elsewhere."""
+        """Exchange and reduce the results of all workers, and set the gradients and buffers of the step.
+
+        Returns False if batches are still to be computed, here or elsewhere.
+        """
         loop = self._loop
         reports, summaries = self._exchange_reports(sums)
         largest = summaries["largest"]
@@ -462,7 +500,7 @@ class Step(SharedBatches):
         return True
 
     def _exchange_reports(self, sums: Sums) -> Reports:
-        """Which batches each worker has, how large their gradients are, and what else has changed."""
+        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
         loop = self._loop
         overlaps = loop.engine.computes_alone
         overlapped_divisor = sums.overlap_remaining(self._collectives(sums)) if overlaps else None
@@ -519,7 +557,11 @@ class Step(SharedBatches):
         return Reports(reports, summaries)
 
     def _tolerate_noise(self, *, is_news: bool) -> None:
-        """On a device, kernels that add atomically are common, and torch's strict mode doesn't see those of others."""
+        """Go on although a batch doesn't repeat its gradients, and report that if it `is_news`.
+
+        On a device, kernels that add atomically are common, and torch's strict mode doesn't see those of other
+        libraries.
+        """
         loop = self._loop
         if is_news and loop.workers.is_first:
             loop.member.recorder.emit(Error, message=loop.gradients.describe_noise(self.number))
@@ -531,7 +573,11 @@ class Step(SharedBatches):
     def _must_recompute(
         self, sums: Sums, reports: Sequence[Report], rechecks: Sequence[Report], largest: Sequence[float]
     ) -> bool:
-        """If results differed, scales did not fit, or the script changed gradients unseen: mend it, start over."""
+        """Return whether the pass must start over, after mending the cause.
+
+        It must if results or buffers differed, a collective's guess was wrong, scales did not fit, or the script
+        changed gradients unseen.
+        """
         loop = self._loop
         states_of_workers = [report["state"] for report in reports]
         if self._is_overruled(sums, loop.rechecks.review_weights(states_of_workers)):
@@ -564,7 +610,10 @@ class Step(SharedBatches):
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
-        """If a member is lost before all know a ruling, the others come to it again, or to another one."""
+        """Enforce a ruling and begin the pass anew, and return whether there was a ruling.
+
+        If a member fails before all know the ruling, the others come to it again, or to another one.
+        """
         if ruling is None:
             return False
         loop = self._loop
@@ -577,7 +626,7 @@ class Step(SharedBatches):
     def _reduce_gradients(
         self, sums: Sums, reports: Sequence[Report], total_weight: float, *, is_audited: bool
     ) -> SumDigests | None:
-        """Returns digests if the sums are checked in this step."""
+        """Reduce the gradient sums of all workers, and return their digests if they are checked in this step."""
         if len({report["overlapped_divisor"] for report in reports}) > 1:
             sums.discard_overlapped()  # workers have divided by different weights
         workers = self._loop.workers
@@ -588,7 +637,10 @@ class Step(SharedBatches):
         return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
 
     def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, FirstBatch]:
-        """The sum of all workers' statistics, if any has moved; and the other buffers after the step's first batch."""
+        """Return the sum of all workers' statistics, and the other buffers after the step's first batch. Collective.
+
+        The sum is None if no statistics have moved.
+        """
         buffers = self._loop.buffers
         group = self._loop.workers.group
         statistics = None
@@ -603,6 +655,7 @@ class Step(SharedBatches):
 
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
+    """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
     side_reports = [
         SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
         SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),

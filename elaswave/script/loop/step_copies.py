@@ -25,7 +25,11 @@ NEWER_STATE = (
 
 
 class Copies(NamedTuple):
-    """`indices`: of the kept parameters that had gradients; `tensors`: their weights, and then their gradients."""
+    """The copied weights and gradients of one safe point.
+
+    `indices` are those of the kept parameters that had gradients. `tensors` has their weights, and then their
+    gradients.
+    """
 
     serial: Sequence[int] = ()
     indices: Sequence[int] = ()
@@ -33,9 +37,11 @@ class Copies(NamedTuple):
 
 
 class StepCopies:
-    """Attributes:
-    are_wanted: also if they are large.
-    are_in_use: by this replacement, which has not joined yet.
+    """Copies gradients and weights after each backward pass, and gives them to the script of a replacement.
+
+    Attributes:
+        are_wanted: copies are to be made also if they are large.
+        are_in_use: this process is a replacement that uses the copies, and has not joined yet.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -48,14 +54,17 @@ class StepCopies:
         self._updated = dict[torch.Tensor, torch.Tensor]()  # the survivors' weights, until the script's update
 
     def learn(self, are_wanted: Sequence[bool]) -> None:
-        """Take what all ranks have reported in a step."""
+        """Allow large copies if any rank has asked for them in its report of a step."""
         self.are_wanted = any(are_wanted)
         if self.are_wanted and self._granted_bytes is None:
             device = self._loop.member.device
             self._granted_bytes = HOST_BYTES_MAX if device == CPU else int(DEVICE_SHARE * never_used_memory(device))
 
     def after_backward(self) -> None:
-        """The script gets the gradients of all ranks: copy them, or put those of the failed worker in their place."""
+        """Copy the reduced gradients and the weights, or in a replacement, put the failed worker's in their place.
+
+        This is called when the script gets the gradients of all ranks.
+        """
         loop = self._loop
         if self._is_at_safe_point:
             self._is_at_safe_point = False
@@ -65,6 +74,7 @@ class StepCopies:
 
     @torch.no_grad()
     def _copy(self, serial: Sequence[int]) -> None:
+        """Copy the weights and gradients, unless they are too large or a gradient is sparse."""
         indices = list[int]()
         weights = list[torch.Tensor]()
         gradients = list[torch.Tensor]()
@@ -87,6 +97,7 @@ class StepCopies:
         self._copies = Copies([*serial], indices, tensors)
 
     def of_safe_point(self) -> list[Any] | None:
+        """Return the copies if they belong to the present safe point; otherwise None."""
         point = self._loop.ranks.snapshots.point
         return [*self._copies] if point is not None and [*point.serial] == self._copies.serial else None
 
@@ -101,6 +112,7 @@ class StepCopies:
             worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
 
     def _put_in_place(self) -> None:
+        """Give the parameters the copied gradients and weights, and keep the survivors' weights for `update`."""
         _, indices, tensors = self._copies
         gradients = dict(zip(indices, tensors[len(indices) :], strict=True))
         for index, parameter in enumerate(self._loop.kept.parameters()):
@@ -111,7 +123,7 @@ class StepCopies:
 
     @torch.no_grad()
     def set_weights_back(self) -> None:
-        """Restore those that the script has still to update."""
+        """Restore the copied weights of the parameters that the script has still to update."""
         parameters = self._loop.kept.parameters()
         for index, weight in zip(self._copies.indices, self._copies.tensors, strict=False):
             if parameters[index] in self._updated:

@@ -67,7 +67,7 @@ class Leader:
         self._told_of = ""
 
     def forget_state(self) -> None:
-        """What follows changes the state in a way that the successor can't repeat."""
+        """Forget the state that the successor has got, as what follows changes it in a way that it can't repeat."""
         self._state = None
         self._answered = None
 
@@ -98,7 +98,7 @@ class Leader:
         return answer
 
     def invite(self, loop: "Loop") -> None:
-        """All wait between two steps: let the successor join."""
+        """Ask the successor to join, while all workers wait between two steps."""
         if (handover := self._open(loop)) is not None and not self._has_invited:
             self.forget_state()
             with suppress(OSError, RuntimeError):  # such as a full disk; this is called again
@@ -106,7 +106,7 @@ class Leader:
                 self._has_invited = True
 
     def close(self) -> None:
-        """The job has a main worker again."""
+        """Remove the handover's folder, as the job has a main worker again."""
         if self._handover is not None:
             self._handover.remove()
             self._handover = None
@@ -125,7 +125,11 @@ class Leader:
         return handover
 
     def _wait(self, loop: "Loop", handover: Handover, name: str) -> Answer | None:
-        """The successor's node ends one that takes longer than `start_timeout_s`, and the view tells."""
+        """Wait for the successor's answer to a request, and return None if no successor is coming any more.
+
+        This has no time limit: the successor's node ends one that takes longer than `start_timeout_s`, and the view
+        tells.
+        """
         member = loop.member
         while True:
             is_coming = member.client.newest_view.successor is not None and not member.client.is_leaving
@@ -139,7 +143,10 @@ class Leader:
 
 
 def _can_hand_over(loop: "Loop") -> bool:
-    """A successor can't repeat code in which workers exchange shards. Nor can it start while its device is in use."""
+    """Return whether a successor can take over at this place of the script.
+
+    It can't repeat code in which workers exchange shards. Nor can it start while its device is in use.
+    """
     view = loop.member.client.newest_view
     assert view.successor is not None
     gets_device = view.member(view.successor.replaces) is None or loop.engine.has_whole_state
@@ -148,7 +155,7 @@ def _can_hand_over(loop: "Loop") -> bool:
 
 
 def wait_a_moment(loop: "Loop") -> None:
-    """Without being taken for hung; raises PeerLost."""
+    """Wait briefly for messages, without being taken for hung. Raises PeerLost."""
     show_progress(loop.member)
     loop.member.mesh.poll(POLL_S)
 
@@ -180,10 +187,14 @@ class Successor(SuccessorRole):
         self._pid = 0
 
     def is_on_its_way(self) -> bool:
+        """Return whether this process is a successor of the main worker that has not joined yet."""
         return not self._has_joined and successor.is_successor()
 
     def get_events(self, loop: "Loop") -> bool:
-        """The script has come as far as the known events go: wait for further ones. False if it is time to join."""
+        """Wait for further events of the journal, once the script has used the known ones.
+
+        Returns False if it is time to join.
+        """
         client = loop.member.client
         if not self.is_on_its_way() or not isinstance(client, NodeClient) or self._request.events is None:
             return False
@@ -196,7 +207,10 @@ class Successor(SuccessorRole):
         return self._request.events is not None
 
     def _next_request(self, loop: "Loop", client: NodeClient) -> tuple[str, Request]:
-        """The node ends a successor that waits for longer than `start_timeout_s` without having taken over."""
+        """Wait for the survivor's next request and return it with its name, or `JOIN` if there is no handover.
+
+        The node ends a successor that waits for longer than `start_timeout_s` without having taken over.
+        """
         news = None
         while True:
             if client.succession is not news and (news := client.succession) is not None:
@@ -211,7 +225,10 @@ class Successor(SuccessorRole):
             loop.member.mesh.poll(POLL_S)
 
     def wait_for_state(self, loop: "Loop") -> None:
-        """An optimizer has stepped without the real gradients: wait until the survivor has come here, too."""
+        """Wait after an optimizer's step until the survivor has come here, too, and has written its state.
+
+        This process has stepped without the real gradients.
+        """
         while self.has_taken_over and self._loaded_state == self._request.state and loop.replay.is_at_pending:
             loop.replay.wait_for_more()
 
@@ -253,7 +270,10 @@ class Successor(SuccessorRole):
             successor.request_successor()
 
     def tell_of_end(self) -> None:
-        """After the handlers of the script, which close its logs: the job may end when the survivor has heard this."""
+        """Tell the survivor at exit that the successor has run the script to its end.
+
+        This runs after the script's handlers, which close its logs, as the job may end once the survivor has heard it.
+        """
         if self.is_main and self._pid == os.getpid() and not hasattr(sys, "last_value"):
             self._answer(has_ended=True)
 

@@ -14,7 +14,7 @@ VARIABLES = {MLFLOW: "MLFLOW_RUN_ID", WANDB: "WANDB_RUN_ID"}  # from which they 
 
 
 def open_run_ids() -> dict[str, str]:
-    """Ids of this process's open runs, by tracker; imports no tracker."""
+    """Return the ids of this process's open runs, by tracker, without importing any tracker."""
     mlflow = getattr(sys.modules.get(MLFLOW), "active_run", lambda: None)()
     wandb = getattr(sys.modules.get(WANDB), "run", None)
     run_ids = {MLFLOW: mlflow and mlflow.info.run_id, WANDB: wandb and wandb.id}
@@ -22,7 +22,7 @@ def open_run_ids() -> dict[str, str]:
 
 
 def _run_name() -> str:
-    """`session` makes it the id of W&B's run."""
+    """Return the name of the run folder, which `session` makes the id of W&B's run."""
     return Path(os.environ.get(run_folder.RUN_FOLDER_VARIABLE, "")).name
 
 
@@ -38,7 +38,7 @@ class Trackers:
         self.run_ids: dict[str, str] = {}
 
     def report(self) -> dict[str, str] | None:
-        """Ids that the other workers don't know yet."""
+        """Return the run ids that the other workers don't know yet; None if there are none."""
         return {name: run for name, run in self.find_run_ids().items() if self.run_ids.get(name) != run} or None
 
     def learn(self, reports: Sequence[Mapping[str, str] | None]) -> None:
@@ -47,7 +47,10 @@ class Trackers:
             self._tell_successor()
 
     def _tell_successor(self) -> None:
-        """It opens the runs in the script's setup, before it has heard from the others."""
+        """Leave the run ids for the main worker's successor.
+
+        It opens the runs in the script's setup, before it has heard from the others.
+        """
         variables = {VARIABLES[name]: run for name, run in self.run_ids.items() if run != _run_name()}
         successor.note_tracker_runs(self._training_index, variables)
 
@@ -59,7 +62,7 @@ class Trackers:
             self.take_over()
 
     def take_over(self) -> None:
-        """This worker logs from now on: let its trackers continue the known runs."""
+        """Let this worker's trackers continue the known runs, as it logs from now on."""
         by_launcher = _run_name()
         for name in self.run_ids.keys() - self.find_run_ids().keys():
             if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:

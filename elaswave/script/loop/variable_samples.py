@@ -13,12 +13,14 @@ from elaswave.script.variables.own_values import RankValues
 
 
 class VariableSamples:
+    """The digests of the script's variables that this rank has taken since the last safe point."""
+
     def __init__(self) -> None:
         self._visits = Counter[str]()  # by place
         self._digests = dict[str, dict[str, int]]()  # since the last safe point: by visit, and then by path
 
     def visit(self, place: str) -> bool:
-        """Returns whether a sample is due."""
+        """Count a visit of a place, and return whether a sample is due."""
         self._visits[place] += 1
         return self._visits[place].bit_count() == 1
 
@@ -30,7 +32,7 @@ class VariableSamples:
         return json.dumps(self._digests).encode() if self._digests else b""
 
     def differing(self, of_neighbour: bytes) -> set[str]:
-        """Given what `encode` has returned there."""
+        """Return the paths whose digests differ on a neighbour, given what `encode` has returned there."""
         try:
             return {
                 path
@@ -45,6 +47,6 @@ class VariableSamples:
         self._digests = {}
 
     def restart(self) -> None:
-        """With other members, so that all count the same visits."""
+        """Forget all visits and digests when the members change, so that all count the same visits."""
         self._visits.clear()
         self.clear()

@@ -78,7 +78,7 @@ class ActiveWorkers:
 
     @property
     def loop_index(self) -> int:
-        """Loop that they are in; -1 if they have not begun this training."""
+        """The index of the loop that the active workers are in; -1 if they have not begun this training."""
         training, loop_index = self._training_and_loop
         return loop_index if training == self._member.training_index else -1
 
@@ -104,6 +104,7 @@ class ActiveWorkers:
         return self.has_state and self.ids[0] == self.own_id
 
     def domains_of(self, worker_ids: Sequence[str]) -> tuple[str, ...]:
+        """Return the failure domain of each of these workers."""
         view = self._member.view
         assert view is not None
         domains = dict(zip(view.worker_ids(), failure_domains(view.members), strict=True))
@@ -112,7 +113,10 @@ class ActiveWorkers:
     # -- what they do together ---------------------------------------------------------------------------------
 
     def agree(self) -> bool:
-        """Wait until all have come here; false when a member was lost before, and its part must be computed again."""
+        """Wait until all active workers have come here, and return whether they have.
+
+        Returns False, after the recovery, if a member has failed before and its part must be computed again.
+        """
         agreements_before = self.agreements
         try:
             self.group.barrier()
@@ -122,11 +126,11 @@ class ActiveWorkers:
         return self.agreements > agreements_before
 
     def count_agreement(self) -> None:
-        """This worker has completed a collective that all have entered, and that counts as an agreement."""
+        """Count an agreement, after this worker has completed a collective that all have entered."""
         self.agreements += 1
 
     def run_together(self, work: Callable[[], Result]) -> Result:
-        """Run `work` on all of them, and repeat it until no member was lost before all have finished."""
+        """Run `work` on all active workers, and repeat it until no member fails before all have finished."""
         while True:
             try:
                 result = work()
@@ -144,13 +148,14 @@ class ActiveWorkers:
                 self.recover()
 
     def gather(self, activity: str, value: Any) -> list[Any]:
-        """Gather a JSON value of each; see `exchange`."""
+        """Gather a JSON value of each active worker, on all of them; see `exchange`."""
         return self.exchange(activity, value).rows
 
     def exchange(self, activity: str, row: Any = None, **summaries: Summary) -> Reports:
-        """All must be at the same place of their scripts, which `activity` describes.
+        """Exchange a row and summaries among the active workers.
 
-        Those that have joined later and are elsewhere raise Differs; if the oldest differ, all raise LaunchError.
+        All must be at the same place of their scripts, which `activity` describes. Workers that have joined later and
+        are elsewhere raise Differs; if the oldest differ, all raise LaunchError.
         """
         with suppress(TopicsDiffer):
             return exchange(self.group, row, activity, **summaries)
@@ -158,6 +163,10 @@ class ActiveWorkers:
         raise self._refuse_different_activities(activities, joined_at)
 
     def _refuse_different_activities(self, activities: Sequence[str], joined_at: Sequence[int]) -> LaunchError:
+        """Return the error that says which ranks do what, for workers at different places of their scripts.
+
+        If the oldest members agree, later ones that differ raise Differs, and the others wait until those are gone.
+        """
         of_oldest = {activity for activity, at in zip(activities, joined_at, strict=True) if at == min(joined_at)}
         own_activity = activities[self.group.rank]
         if len(of_oldest) == 1:
@@ -174,14 +183,17 @@ class ActiveWorkers:
     # -- a recovery --------------------------------------------------------------------------------------------
 
     def recover(self, cause: str = LOST, target: View | None = None, *, within_step: bool = False) -> None:
-        """Enter the next view; `within_step`: every member can go on with the batches of its step."""
+        """Enter the next view, or raise PeerLost if the failure makes the engine abandon the present step.
+
+        `within_step`: every member can go on with the batches of its step, so it isn't abandoned.
+        """
         if cause == LOST and not within_step and self._abandon_step():
             raise PeerLost(self._member.newest_epoch())  # up to where the script calls
         recover(self._member, cause, target)
 
 
 def _remedy_for(activities: Iterable[str]) -> str:
-    """What to do where workers do different things in their script, as `ActiveWorkers.gather` names them."""
+    """Return advice for workers that do different things in their script, as `ActiveWorkers.gather` names them."""
     for activity in activities:
         if activity.startswith(CALLS):
             call = activity.split()[1]
