@@ -1,4 +1,4 @@
-"""Which batch size a stored run has had, by what its checkpoint says of the data. None of them names it."""
+"""Infers the batch size of a stored run from what its checkpoint says of the data, as no checkpoint names it."""
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,13 +14,16 @@ TRIALS_MAX = 8  # sizes with which data is read
 
 
 def undivided(asked: int, workers: int) -> list[int]:
-    """What a script may have divided to get `asked`, rounding either way; the likeliest first."""
+    """Return the sizes that a script may have divided by `workers` to get `asked`, the likeliest first.
+
+    The script may have rounded either way.
+    """
     exact = asked * workers
     return sorted(range(exact - workers + 1, exact + workers), key=lambda size: abs(size - exact))
 
 
 def batch_size_of(loader: DataLoader) -> int | None:
-    """None if the script makes its batches itself."""
+    """Return a loader's batch size; None if the script makes its batches itself."""
     return loader.batch_sampler.batch_size if type(loader.batch_sampler) is BatchSampler else loader.batch_size
 
 
@@ -35,7 +38,10 @@ def with_batch_size(loader: DataLoader, size: int | None) -> DataLoader:
 
 
 def sizes_by_identity(loader: DataLoader, sizes: Sequence[int], seed: int) -> dict[str, int]:
-    """`Batches.identity` covers the samples of an epoch's first batch, so each size has another one."""
+    """Return the first `TRIALS_MAX` batch sizes, each under the `Batches.identity` that the data has with it.
+
+    The identity covers the samples of an epoch's first batch, so each size has another one.
+    """
     return {
         Batches(with_batch_size(loader, size), seed, lambda _: iter(())).identity(): size
         for size in reversed(sizes[:TRIALS_MAX])
@@ -43,7 +49,7 @@ def sizes_by_identity(loader: DataLoader, sizes: Sequence[int], seed: int) -> di
 
 
 def sizes_of_stream(loader: DataLoader, sizes: Sequence[int], bookmarks: Any, *, seed: int, per_step: int) -> list[int]:
-    """Those that agree with a stream's bookmarks."""
+    """Return those of the batch sizes that agree with a stream's bookmarks."""
     if not bookmarks:
         return [*sizes]
     if isinstance(bookmarks, Mapping):
@@ -59,7 +65,7 @@ def sizes_of_stream(loader: DataLoader, sizes: Sequence[int], bookmarks: Any, *,
 
 
 def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapping[str, list[Any]]) -> bool:
-    """Whether a lane has the same batch at its last bookmark if it is read from the one before."""
+    """Return whether a lane has the same batch at its last bookmark if it is read from the one before."""
     lane = min(bookmarks, key=int)
     epoch, batches_read, *_ = bookmarks[lane][-1]
     digests = set[str]()
@@ -72,7 +78,7 @@ def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapp
 
 
 def _reader_states(state: Any) -> Iterator[Mapping[str, Any]]:
-    """The state of a loader has one of `SeededSamples` for each of its processes."""
+    """Yield the states of `SeededSamples` within a loader's state, which has one for each of its processes."""
     if isinstance(state, Mapping) and state.keys() == UNREAD_STATE.keys():
         yield state
     elif isinstance(state, Mapping):

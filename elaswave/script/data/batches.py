@@ -56,11 +56,12 @@ class SeededBatches:
         self._other_generators: OwnGenerators | None = None
 
     def __getitems__(self, request: Sequence[Any]) -> Any:
-        """A request is the position of a batch, followed by the indices of its samples."""
+        """Load and collate a batch. The request is its position, followed by the indices of its samples."""
         position, *indices = request
         return self._load_seeded(position, lambda: self._collate(self._samples(indices)))
 
     def probe(self, index: int) -> list[Any]:
+        """Load a single sample with seeded generators, for the identity of the data."""
         return self._load_seeded((0, index), lambda: self._samples([index]))
 
     def _samples(self, indices: Sequence[Any]) -> list[Any]:
@@ -69,6 +70,10 @@ class SeededBatches:
         return fetcher.fetch(indices)
 
     def _load_seeded(self, position: BatchPosition, load: Callable[[], Any]) -> Any:
+        """Call `load` with all generators seeded by a position.
+
+        The first call searches for generators, and loads again if loading has made new ones.
+        """
         if (
             self._other_generators is None
         ):  # not before: `worker_init_fn` may make generators, and so may the first batch
@@ -85,7 +90,7 @@ class SeededBatches:
 
 
 def digest_of_batch(batch: Any) -> str:
-    """A mapping of a library, such as a tokenizer's result, counts by its values."""
+    """Return a digest of a batch's content. A library's mapping, such as a tokenizer's result, counts by its values."""
     parts = [part for leaf in tree_leaves(batch) for part in (leaf.values() if isinstance(leaf, Mapping) else [leaf])]
     return hashlib.sha256(b"".join(map(_bytes_of, tree_leaves(parts)))).hexdigest()[:16]
 
@@ -147,6 +152,7 @@ class Batches:
         return self._loader
 
     def _open_stream(self) -> Any:
+        """Return the reader for iterable data: one that reads in lanes if possible, or else one that reads all."""
         loader = self._loader
         if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
             return loader.dataset
@@ -161,7 +167,10 @@ class Batches:
         return WholeStream(loader, self._seed, per_step, self._begin_pass, resumable)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Call this before an epoch's size or batches are asked for, but after `identity`, which is of any epoch."""
+        """Call the `set_epoch` of a data set with indices, once for an epoch, if it is to be called.
+
+        Do this before an epoch's size or batches are asked for, but after `identity`, which is of any epoch.
+        """
         dataset: Any = self._loader.dataset
         if self.stream or epoch == self._begun_epoch or (number := self._number_for_dataset(epoch)) is None:
             return
@@ -190,7 +199,7 @@ class Batches:
             self.stream = self.stream and self._open_stream()
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
-        """Batches of an epoch, by the sampler as it is now; None when the length of the data is unknown.
+        """Return the number of batches in an epoch, by the sampler as it is now; None if the data's length is unknown.
 
         `needed`: the batches of the next step; see `Order.size`.
         """
@@ -206,12 +215,12 @@ class Batches:
         return self._order_of(epoch).size(needed)
 
     def exact_size(self) -> int | None:
-        """Batches of the first epoch, if their exact number is known."""
+        """Return the number of batches in the first epoch; None unless it is known exactly."""
         size = self.size(0)
         return size if size is not None and size < ENDLESS else None
 
     def identity(self) -> str:
-        """Digest by which workers notice different data; for iterable data only the name of its class."""
+        """Return a digest by which workers notice different data; for iterable data, only the name of its class."""
         if self.stream:
             return f"{type(self._loader.dataset).__name__} (iterable)"
         size = len(cast(Sized, self._loader.dataset))
@@ -222,7 +231,10 @@ class Batches:
         return digest.hexdigest()[:16]
 
     def contents_of_objects(self) -> str:
-        """A digest of what `identity` leaves out, which checkpoints know the data by; empty if that is nothing."""
+        """Return a digest of the arrays within samples that are objects; empty if there are none.
+
+        `identity`, by which checkpoints know the data, leaves these out.
+        """
         leaves = () if self.stream else self._probed_leaves()
         parts = [part for leaf in leaves if not isinstance(leaf, ARRAYS) for part in _arrays_within(leaf, OBJECT_DEPTH)]
         return hashlib.sha256(b"".join(map(_bytes_of, parts))).hexdigest()[:16] if parts else ""
@@ -237,13 +249,19 @@ class Batches:
         return digest_of_batch(self.get(position))
 
     def _own_first_order(self) -> Order:
-        """That of the script's sampler, which checkpoints of all releases know the data by."""
+        """Return the first epoch's order by the script's own sampler.
+
+        Checkpoints of all releases know the data by this order.
+        """
         if self._reordered(0) is not None or (self._order is not None and self._order.epoch != 0):
             return Order.drawn(self._loader, self._seed, 0)
         return self._order_of(0)
 
     def shuffle_ahead(self, epoch: int) -> None:
-        """In a new worker, before the others wait for it: a large permutation takes seconds, and is remembered."""
+        """Compute a large data set's permutations in a new worker, before the others wait for it.
+
+        Such a permutation takes seconds, and is remembered.
+        """
         batch_sampler: Any = self._loader.batch_sampler
         if is_plain(batch_sampler) and len(batch_sampler.sampler) >= LARGE_SAMPLES:
             Order.drawn(self._loader, self._seed, 0).first_and_last()  # for `identity`
@@ -260,7 +278,7 @@ class Batches:
         return self._prefetcher.get(position)
 
     def get_without_processes(self, position: BatchPosition) -> Any:
-        """One batch, without leaving processes of the loader behind."""
+        """Return one batch, without leaving processes of the loader behind."""
         if not self.stream:
             return SeededBatches(self._loader, self._seed).__getitems__(self._request_for(position))
         batch = self.stream.get(position)
@@ -273,7 +291,7 @@ class Batches:
                 source.close()
 
     def num_left(self, position: BatchPosition, limit: int) -> int:
-        """Number of batches from here to the end of a pass over iterable data, up to `limit`."""
+        """Return the number of batches from a position to the end of a pass over iterable data, up to `limit`."""
         assert isinstance(self.stream, WholeStream)
         num_left = self.stream.num_left(position, limit)
         if not num_left and not position[1]:
@@ -281,7 +299,10 @@ class Batches:
         return num_left
 
     def stored_order(self) -> Any:
-        """The order of the present epoch, if it can't be drawn again: the script may have changed its sampler since."""
+        """Return the order of the present epoch for a state, if it can't be drawn again; otherwise None.
+
+        The script may have changed its sampler since the order was drawn.
+        """
         is_of_torch = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
         if self._order is None or (is_of_torch and type(self._loader.batch_sampler) is BatchSampler):
             return None
@@ -323,7 +344,10 @@ class Batches:
         return self._order
 
     def _upcoming_in_order(self, position: BatchPosition) -> Iterator[BatchPosition]:
-        """What this worker will need after a position; a sampler without a length may end before."""
+        """Return the batches that this worker will need after a position, as far as the epoch has them.
+
+        A sampler without a length may end before.
+        """
         order = self._order_of(position[0])
         return itertools.takewhile(lambda later: order.get(later[1]) is not None, self._upcoming(position))
 
@@ -335,7 +359,10 @@ class Batches:
         return [position, *indices]
 
     def _needs_new_processes(self, position: BatchPosition) -> bool:
-        """Whether the script has perhaps changed what the loader's processes have a copy of."""
+        """Return whether the loader's processes must be started anew at a position.
+
+        Persistent ones must only in a new epoch, if the script has perhaps changed what they have a copy of.
+        """
         loader = self._loader
         is_new = position[0] != self._loaded_epoch
         self._loaded_epoch = position[0]
@@ -347,7 +374,10 @@ class Batches:
 
 
 def _arrays_within(thing: Any, depth: int) -> Iterator[Any]:
-    """Of a sample such as a graph, a tokenizer's result or an image. Single values may be paths or times."""
+    """Yield the arrays and lists of integers within a sample such as a graph, a tokenizer's result or an image.
+
+    Single values are left out, as they may be paths or times.
+    """
     if isinstance(thing, torch.Tensor):
         yield thing.flatten()[:ELEMENTS_MAX] if thing.layout is torch.strided and not thing.is_nested else thing
     elif hasattr(type(thing), "__array_interface__") and not isinstance(thing, np.generic):
@@ -362,7 +392,7 @@ def _arrays_within(thing: Any, depth: int) -> Iterator[Any]:
 
 
 def _bytes_of(leaf: Any) -> bytes:
-    """Bytes of a part of a sample; for an object without a stable representation, the name of its class."""
+    """Return the bytes of a part of a sample; for an object without a stable representation, its class's name."""
     if isinstance(leaf, torch.Tensor):
         return b"".join(bytes_of(part.cpu()).numpy().tobytes() for part in _dense_parts(leaf.detach()))
     if isinstance(leaf, np.ndarray) and leaf.dtype.hasobject:  # its own bytes are addresses
@@ -374,7 +404,7 @@ def _bytes_of(leaf: Any) -> bytes:
 
 
 def _dense_parts(tensor: torch.Tensor) -> Sequence[torch.Tensor]:
-    """Plain tensors that have the values of one of any layout."""
+    """Return plain tensors that hold the values of a tensor of any layout."""
     if tensor.is_meta:
         return []
     if tensor.is_nested:

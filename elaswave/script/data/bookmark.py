@@ -13,6 +13,7 @@ It replaces the loader's own state, as no worker reads all batches.
 
 
 def attach(loader: Any, get_position: Callable[[], Mapping[str, Any]]) -> None:
+    """Let the `state_dict` of a stateful loader return the job's position in place of its own state."""
     if hasattr(loader, "load_state_dict"):
         loader.state_dict = lambda: {KEY: dict(get_position())}
 
@@ -23,7 +24,7 @@ def resume(loader: Any, position: Mapping[str, Any]) -> None:
 
 
 def read(loader: Any) -> Mapping[str, Any] | None:
-    """The position that a script has loaded into its loader, if any; only the first call returns it."""
+    """Return the position that a script has loaded into its loader, if any. Only the first call returns it."""
     state = getattr(loader, "next_iter_state", None)
     if state is None:
         return None

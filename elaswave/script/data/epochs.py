@@ -1,4 +1,4 @@
-"""Which batches of the data make up a step.
+"""Divides the batches of the data into steps.
 
 Epochs may differ in length, so only the present one is known exactly.
 """
@@ -30,7 +30,7 @@ class Epochs:
 
     @property
     def last_step(self) -> int:
-        """Number of the last step; an estimate while epochs that may differ in length are to come."""
+        """The number of the loop's last step; an estimate while epochs that may differ in length are to come."""
         if self.stop_epoch is None:
             return self.steps_before + ENDLESS if self.final_step is None else self.final_step
         epoch, number = self.next_batch
@@ -41,7 +41,10 @@ class Epochs:
         return self.last_done_step + steps_in_epoch + (self.stop_epoch - epoch - 1) * steps_per_epoch
 
     def batches_of(self, step: int) -> tuple[int, range]:
-        """Epoch of a step of the present epoch, and the numbers of its batches there; the last step may have fewer."""
+        """Return the epoch of a step, and the numbers of its batches there. The epoch's last step may have fewer.
+
+        The step must belong to the present epoch.
+        """
         epoch, number = self.next_batch
         start = number + (step - self.last_done_step - 1) * self.batches_per_step
         stop = start + self.batches_per_step
@@ -55,7 +58,9 @@ class Epochs:
         even_share: Callable[[int], Sequence[int]],
         rechecked: Callable[[int, int], Sequence[int]] = lambda step, batches: (),
     ) -> Iterator[BatchPosition]:
-        """The batches needed after `position`, up to the epoch's end: there the script may change the data.
+        """Yield the batches that a worker needs after `position`, up to the epoch's end.
+
+        There the script may change the data.
 
         Args:
             missing: returns the numbers of its remaining batches in this step.
@@ -92,10 +97,11 @@ class LoopRequest:
         return self.epoch or 0
 
     def limited(self, size: int | None) -> int | None:
+        """Return an epoch's size, cut to the script's `limit`."""
         return size if size is None or self.limit is None else min(size, self.limit)
 
     def epochs_after(self, steps_before: int, size: int | None) -> Epochs:
-        """The steps of the loop if it begins after step `steps_before`; by default one epoch."""
+        """Return the steps of the loop if it begins after step `steps_before`; by default one epoch."""
         epochs = self.epochs
         steps = self.steps
         size = self.limited(size)
@@ -122,7 +128,7 @@ class LoopRequest:
         )
 
     def batch_after(self, steps: int, per_step: int, size_of: Callable[[int, range], int | None]) -> BatchPosition:
-        """Position of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
+        """Return the position of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
         epoch = self.first_epoch
         while True:
             number = steps * per_step

@@ -51,7 +51,7 @@ class OwnGenerators:
         self.keys: dict[Any, int] = {}
 
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
-        """Take the generators that can be reached from these objects; returns whether any is new."""
+        """Find and keep the generators that can be reached from these objects, and return whether any is new."""
         GENERATOR_SEARCH.check()
         left_out = {*GLOBAL_GENERATORS, *seeded_otherwise}
         known_keys = self.keys
@@ -72,7 +72,7 @@ class OwnGenerators:
 
     @contextmanager
     def seeded(self, *position: int) -> Iterator[None]:
-        """Within this context, what the generators draw depends only on the position."""
+        """Seed the generators by a position within this context, and give them their states back afterwards."""
         with restoring(self.keys):
             self.seed(*position)
             yield
@@ -96,7 +96,7 @@ class HeldObject(NamedTuple):
 
 
 def script_variables() -> dict[str, Any]:
-    """The variables of the script's running code, from the outermost function inwards."""
+    """Return the variables of the script's running code, from the outermost function inwards."""
     variables = dict[str, Any]()
     for frame in reversed([*frames_above(0)]):
         code = frame.f_code
@@ -109,7 +109,7 @@ def script_variables() -> dict[str, Any]:
 
 
 def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Every generator that can be reached from some objects, with the shortest path to it."""
+    """Yield every random generator that can be reached from some objects, with the shortest path to it."""
     waiting = deque(HeldObject(thing, name, None) for name, thing in roots.items())
     seen = dict[int, Any]()  # holds the objects, so that no id is used again
     shortened = set[int]()
@@ -133,7 +133,7 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
-    """The first entries of a container, without running code of its class."""
+    """Return the first entries of a container with their keys, without running code of its class."""
     kind = type(thing)
     if issubclass(kind, dict):
         items = [*islice(dict.items(thing), limit)]
@@ -145,7 +145,7 @@ def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
 
 
 def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
-    """What an object refers to, besides its entries: attributes, its class, and what its code uses."""
+    """Yield what an object refers to besides its entries: its attributes, its class, and what its code uses."""
     kind = type(thing)
     if kind in (dict, list, tuple) or is_of_product(module_of(kind)):
         return
@@ -184,12 +184,15 @@ def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
 
 
 def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """For installed code, which isn't followed further: one function of torch leads to thousands of others."""
+    """Return the random generators that lie directly in a namespace.
+
+    This is for installed code, which isn't followed further: one function of torch leads to thousands of others.
+    """
     return [(name, value) for name, value in [*namespace.items()] if issubclass(type(value), GENERATOR_TYPES)]
 
 
 def _named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The global variables that some code names, also in the modules that it names, as in `utils.rng`."""
+    """Yield the global variables that some code names, also in the modules that it names, as in `utils.rng`."""
     names = _names_in(code)
     waiting = deque([("", namespace)])
     seen = {id(namespace)}

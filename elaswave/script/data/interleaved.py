@@ -21,14 +21,19 @@ class Snapshot(NamedTuple):
 
 
 def can_interleave(loader: DataLoader) -> bool:
-    """A subclass of the loader or the stream may make other batches."""
+    """Return whether `InterleavedLoader` gives the same batches as this loader.
+
+    Only exact types qualify, as a subclass of the loader or the stream may make other batches.
+    """
     stream_type = getattr(sys.modules.get("datasets"), "IterableDataset", None)
     is_plain = type(loader) is DataLoader and type(loader.dataset) is stream_type
     return is_plain and count_lanes(loader.dataset, 1) > 0
 
 
 class InterleavedLoader:
-    """As in a DataLoader, each process reads some shards, and gives one batch in every round until they have ended.
+    """A resumable reader that yields the batches of a stream in a DataLoader's order.
+
+    As in a DataLoader, each process reads some shards, and gives one batch in every round until they have ended.
 
     Attributes:
         passes: number of the pass that begins next.
@@ -47,7 +52,10 @@ class InterleavedLoader:
         return {"snapshot": [*self._snapshot], "batches": self._batches_given}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """With another `num_workers`, the loader has another order, in which the pass is read up to there."""
+        """Let the next pass resume from a state.
+
+        With another `num_workers` the loader has another order, in which the pass is read from its start up to there.
+        """
         snapshot = Snapshot(*state["snapshot"])
         self._snapshot = snapshot if len(snapshot.lanes) == self._num_lanes else Snapshot()
         self._batches_given = state["batches"]
@@ -98,7 +106,7 @@ class ProcessLane(Lane):
 
 
 class ProcessReader(LaneReader):
-    """Gives a list with one batch, or an empty one when the process has no more."""
+    """A lane reader that gives a list with one batch, or an empty list when the process has no more."""
 
     lane_type = ProcessLane
 

@@ -51,7 +51,7 @@ class PackedBatches:
 
     @classmethod
     def of(cls, batches: list[Any]) -> Self:
-        """Indices that are no `int`, such as keys or pairs, stay the objects that they are."""
+        """Pack a list of batches. Indices that are no `int`, such as keys or pairs, stay the objects that they are."""
         batches = [batch if isinstance(batch, list) else [*batch] for batch in batches]
         sizes = np.fromiter(map(len, batches), np.int64, len(batches))
         return cls(_array_of([*itertools.chain.from_iterable(batches)]), sizes)
@@ -72,6 +72,7 @@ class Order:
 
     @classmethod
     def drawn(cls, loader: Any, seed: int, epoch: int) -> "Self | LongOrder":
+        """Draw an epoch's order from a loader's sampler. It is a `LongOrder` if it is too long to be listed whole."""
         reader = SamplerReader(loader, seed, epoch)
         if (permuted := reader.permuted()) is not None:
             return cls(epoch, permuted)
@@ -94,7 +95,7 @@ class Order:
         return cls(epoch, batches, [batches[0], batches[len(batches) - 1]] if len(batches) else None)
 
     def stored(self) -> list[Any] | None:
-        """As tensors and plain values; None if it is drawn again in place of being stored."""
+        """Return the order as tensors and plain values; None if it is drawn again in place of being stored."""
         batches = self._batches
         if not isinstance(batches, PackedBatches):
             return None
@@ -102,15 +103,18 @@ class Order:
         return [self.epoch, torch.from_numpy(batches.sizes), indices]
 
     def first_and_last(self) -> list[Any]:
-        """Two batches that tell this order from others, as the sampler has given them."""
+        """Return two batches that tell this order from others, as the sampler has given them."""
         return first_and_last_of(self._batches) if isinstance(self._batches, PermutedBatches) else self._ends
 
     def size(self, needed: range) -> int:
-        """Batches of the epoch. It is exact if the epoch ends with the `needed` ones; no earlier one is needed."""
+        """Return the number of batches in the epoch.
+
+        It is exact at least if the epoch ends with the `needed` batches. Earlier ones may be forgotten.
+        """
         return len(self._batches)
 
     def get(self, number: int) -> Any | None:
-        """The indices of a batch; None behind the end."""
+        """Return the sample indices of a batch; None beyond the end of the epoch."""
         return self._batches[number] if number < len(self._batches) else None
 
 
@@ -181,6 +185,7 @@ class SamplerReader:
 
     @property
     def is_long(self) -> bool:
+        """Whether the sampler tells of too many indices to be listed whole; see `LISTED_MAX`."""
         batch_size = getattr(self._loader.batch_sampler, "batch_size", None)
         indices = (self.length or 0) * (batch_size if isinstance(batch_size, int) else 1)
         return indices > max(LISTED_MAX, 2 * (_length_of(self._loader.dataset) or 0))
@@ -189,12 +194,12 @@ class SamplerReader:
         return SamplerReader(self._loader, self._seed, self.epoch)
 
     def permuted(self) -> PermutedBatches | None:
-        """All batches, if the sampler needn't be read for them."""
+        """Return all batches if they can be computed without reading the sampler; otherwise None."""
         with self._drawing():
             return permuted_batches(self._loader.batch_sampler)
 
     def read(self, indices: int) -> list[Any]:
-        """The next batches, until they have so many indices."""
+        """Read and return the next batches, until they have so many indices or the sampler ends."""
         batches = list[Any]()
         count = 0
         with self._drawing():
@@ -210,6 +215,7 @@ class SamplerReader:
 
     @contextmanager
     def _drawing(self) -> Iterator[None]:
+        """Give the generators the states that the sampler has left them in, and restore the present ones afterwards."""
         with restoring(self._generators), _without_ranks():
             for generator, state in zip(self._generators, self._states, strict=True):
                 set_state(generator, state)
@@ -218,7 +224,7 @@ class SamplerReader:
 
 @contextmanager
 def _without_ranks() -> Iterator[None]:
-    """In this context, this thread sees no process group: the job distributes the batches."""
+    """Hide the process group from this thread within the context, as the job distributes the batches."""
     if not _may_show_ranks():
         yield
         return
@@ -233,7 +239,10 @@ def _without_ranks() -> Iterator[None]:
 
 
 def _may_show_ranks() -> bool:
-    """An adapter answers scripts in torch's place, although there is no process group."""
+    """Return whether a sampler might see a process group.
+
+    An adapter answers scripts in torch's place, although there is none.
+    """
     if not torch.distributed.is_available():
         return False
     plain = torch.distributed.distributed_c10d.is_initialized
@@ -248,7 +257,7 @@ def _array_of(indices: list[Any]) -> np.ndarray:
 
 
 def _iterated_late(batches: Iterable[Any]) -> Iterator[Any]:
-    """Many samplers draw in `__iter__` already."""
+    """Yield the batches, but call their `__iter__` only when the first is needed: many samplers draw there already."""
     yield from batches
 
 

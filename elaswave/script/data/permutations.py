@@ -43,14 +43,17 @@ class PermutedBatches:
 
 
 def is_plain(batch_sampler: Any) -> bool:
-    """Whether it batches a sampler that shuffles as torch does, or not at all."""
+    """Return whether this is torch's `BatchSampler` over a sampler that shuffles as torch does, or not at all."""
     if type(batch_sampler) is not BatchSampler:
         return False
     return type(batch_sampler.sampler) in (SequentialSampler, RandomSampler) or _is_seedable(batch_sampler.sampler)
 
 
 def permuted_batches(batch_sampler: Any) -> PermutedBatches | None:
-    """What iterating over it would give now; None if only that can tell. It may draw from the global generator."""
+    """Return the batches that iterating over a batch sampler would give now; None if only iterating can tell.
+
+    This may draw from the global generator.
+    """
     if not is_plain(batch_sampler):
         return None
     sampler = batch_sampler.sampler
@@ -71,16 +74,23 @@ def permuted_batches(batch_sampler: Any) -> PermutedBatches | None:
 
 @lru_cache(maxsize=64)
 def first_and_last_of(batches: PermutedBatches) -> list[list[int]]:
-    """Remembered, as workers compare those of the first epoch whenever one joins."""
+    """Return an epoch's first and last batch.
+
+    They are cached, as workers compare those of the first epoch whenever one joins.
+    """
     return [batches[0], batches[len(batches) - 1]] if len(batches) else []
 
 
 def _is_seedable(sampler: Any) -> bool:
-    """Whether it is Accelerate's subclass of `RandomSampler`, which the Trainer uses."""
+    """Return whether a sampler is Accelerate's subclass of `RandomSampler`, which the Trainer uses."""
     return type(sampler) is getattr(sys.modules.get("accelerate.data_loader"), "SeedableRandomSampler", None)
 
 
 def _generator_state_of(sampler: Any) -> bytes:
+    """Return the generator state from which a sampler would draw its permutation now.
+
+    Like the sampler itself, this may draw a seed from the global generator.
+    """
     if _is_seedable(sampler):
         generator = torch.Generator().manual_seed(sampler.epoch + sampler.initial_seed)
     elif sampler.generator is None:
@@ -91,6 +101,7 @@ def _generator_state_of(sampler: Any) -> bytes:
 
 
 def _draws_as_expected(sampler: Any) -> bool:
+    """Return whether a small twin of the sampler gives the permutation that is computed here."""
     generators = [torch.default_generator, *filter(None, [sampler.generator])]
     if torch.get_default_device().type != "cpu" or generators[-1].device.type != "cpu":
         return False

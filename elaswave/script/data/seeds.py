@@ -46,7 +46,7 @@ def _bytes_of(seed: int) -> torch.Tensor:
 
 
 def generators_of(holders: Iterable[Any]) -> Iterator[Generator]:
-    """Generators among the attributes of modules, data sets and similar objects, each once.
+    """Yield the random generators among the attributes of modules, data sets and similar objects, each once.
 
     These are seeded together with the global ones, also between the batches; for all others see `generators`.
     """

@@ -120,7 +120,7 @@ class Prefetcher:
         return loaded
 
     def __iter__(self) -> Iterator[list[Any]]:
-        """For the loader, which takes this for a batch sampler."""
+        """Yield the request for each upcoming batch. The loader takes this object for its batch sampler."""
         for position in self._positions:
             self._requested.append(position)
             yield self._request_for(position)
@@ -152,7 +152,10 @@ class Stream:
         self._first_needed: BatchPosition = (0, 0)  # on the way to it, a resumed run keeps no batch
 
     def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
-        """A step begins at this batch. `keeps_last`: a failure may still take back the step before."""
+        """Drop the cached batches before the one at which a step begins.
+
+        `keeps_last`: those of the step before stay, as a failure may still take it back.
+        """
         if position != self._first_of_step:
             self._first_needed = min(position, self._first_of_step) if keeps_last else position
             self._batches = {place: batch for place, batch in self._batches.items() if place >= self._first_needed}
@@ -164,7 +167,7 @@ class Stream:
 
 
 def _parts(data: Any) -> list[Any]:
-    """The parts of a stream of `datasets`; empty for other data."""
+    """Return the nested iterables that make up a stream of `datasets`; empty for other data."""
     if isinstance(data, getattr(sys.modules.get("datasets"), "IterableDataset", ())):
         DATASETS_INTERNALS.check()
     parts = []
@@ -177,7 +180,7 @@ def _parts(data: Any) -> list[Any]:
 
 
 def is_resumable(data: Any) -> bool:
-    """Whether iterable data resumes exactly from its state; assumed of data that is not from `datasets`."""
+    """Return whether iterable data resumes exactly from its state. Data that is not from `datasets` is assumed to."""
     parts = _parts(data)
     buffers = any(type(part).__name__ in BUFFERING_PARTS and part.buffer_size > 1 for part in parts)
     tables = getattr(getattr(data, "_formatting", None), "is_table", False)
@@ -185,7 +188,11 @@ def is_resumable(data: Any) -> bool:
 
 
 def count_lanes(data: Any, per_round: int) -> int:
-    """Number of lanes of a stream, used anew after `per_round` batches if possible; 0 if every worker must read all."""
+    """Return into how many lanes a stream is divided; 0 if every worker must read all of it.
+
+    The number divides `per_round`, so that the same lanes come again after so many batches. Raises NotElastic for a
+    stream that is split by rank.
+    """
     split = getattr(data, "_distributed", None)
     if split is not None and split.world_size > 1:
         reason = "gives each rank other samples"
@@ -198,13 +205,16 @@ def count_lanes(data: Any, per_round: int) -> int:
 
 
 class LaneProgress(NamedTuple):
-    """The passes that a lane has finished, and its batches, before one of its batches."""
+    """How many passes a lane has finished, and how many batches it has given, before one of its batches."""
 
     passes: int
     batches: int
 
     def lags_behind(self, lead: "LaneProgress") -> bool:
-        """`lead`: where another lane has begun a pass. Lanes of equal shards may differ by one batch."""
+        """Return whether this lane is still in an earlier pass than it would be with as many samples as the lead.
+
+        `lead` is where another lane has begun a pass. Lanes of equal shards may differ by one batch.
+        """
         return self.passes < lead.passes - 1 or (self.passes < lead.passes and self.batches > lead.batches)
 
 
@@ -277,7 +287,7 @@ def _as_it_is(batch: Any) -> Any:
 
 
 class Lane:
-    """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass."""
+    """Every n-th shard of a stream, repeated without end. `epoch` is that of the first pass."""
 
     repeats = True
 
@@ -309,7 +319,7 @@ class Lane:
         self._samples = iter(() if self._has_ended else self._shards)
 
     def read(self, size: int, script_generators: Iterable[Any], *, drop_last: bool) -> list[Any]:
-        """The samples of the next batch."""
+        """Return the samples of the next batch. At the end of its shards, a lane that `repeats` begins a new pass."""
         watched = [*GLOBAL_GENERATORS, *script_generators] if self._maps_batches and self._resumes_exactly else []
         before = [*map(state_text, watched)]
         while not (samples := list(islice(self._samples, size))) or (drop_last and len(samples) < size):
@@ -331,7 +341,7 @@ class Lane:
         return samples
 
     def state(self) -> list[Any] | None:
-        """State from which another worker can resume this lane; None if that would not be exact."""
+        """Return the state from which another worker can resume this lane; None if that would not be exact."""
         if self._has_ended:
             return [self.batches_read, self.passes, self._reads_all_shards, ENDED]
         text = states.as_text(self._shards.state_dict(), STATE_BYTES_MAX) if self._resumes_exactly else None
@@ -358,7 +368,7 @@ class LaneReader:
         self._generators: OwnGenerators | None = None
 
     def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
-        """A batch, the state after it if that is to be reported, and the number of its pass."""
+        """Return a batch, the lane's state after it if that is to be reported, and the number of its pass."""
         ((epoch, number),) = request
         batches_before, index = divmod(number, self._num_lanes)
         generators = self._own_generators()
@@ -382,7 +392,7 @@ class LaneReader:
         return self._collate(samples if self._batch_size else samples[0])
 
     def _open_lane(self, index: int, epoch: int, batches_before: int) -> Lane:
-        """From the last bookmark that isn't behind the wanted batch."""
+        """Open a lane at its last bookmark that doesn't lie beyond the wanted batch, or else at its start."""
         state = None
         for its_epoch, batches_read, *rest in self.bookmarks.get(str(index), []):
             if its_epoch == epoch and batches_read <= batches_before:
@@ -391,7 +401,7 @@ class LaneReader:
         return self._open_lanes[index]
 
     def _own_generators(self) -> OwnGenerators:
-        """Those of the script's functions; the stream's own generators belong to its state."""
+        """Return the random generators of the script's functions. The stream's own generators belong to its state."""
         if self._generators is None:
             functions = [
                 (getattr(part, "function", None), getattr(part, "fn_kwargs", None)) for part in _parts(self._data)
@@ -446,7 +456,7 @@ class WholeStream(Stream):
         vars(self._loader).update(_iterator=None)  # a loader with persistent_workers keeps them there
 
     def num_left(self, position: BatchPosition, limit: int) -> int:
-        """Number of batches to the end of this pass, up to `limit`; no other pass follows."""
+        """Return the number of batches to the end of this pass, up to `limit`. No other pass follows."""
         epoch, number = position
         self._first_needed = position
         if self._epoch != epoch:
@@ -456,7 +466,7 @@ class WholeStream(Stream):
         return min(limit, self._batches_read - number)
 
     def report(self, *, is_first: bool = True) -> Any:
-        """Only the first worker reports, as all know the same."""
+        """Return a new bookmark if one is due; otherwise None. Only the first worker reports, as all know the same."""
         last = self.bookmarks[-1] if self.bookmarks else [self._epoch, 0]
         if (
             not is_first
@@ -515,6 +525,7 @@ class WholeStream(Stream):
 
 
 def _with_data(loader: Any, data: Any) -> Any:
+    """Return a copy of a loader that reads other data."""
     copied = copy.copy(loader)  # which refuses to have its data changed, except like this
     vars(copied).update(dataset=data, _iterator=None, next_iter_state=None)
     vars(copied).pop("state_dict", None)  # see `bookmark`
