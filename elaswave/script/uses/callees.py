@@ -45,7 +45,7 @@ class Effect(Enum):
 
 
 class Callee(NamedTuple):
-    """`owner` is the object or module that has the function under this name."""
+    """The function that a call refers to. `owner` is the object or module that has it under this `name`."""
 
     function: Any
     owner: Any = UNKNOWN
@@ -94,7 +94,7 @@ def _only_logs(module: str, name: str) -> bool:
 
 
 def _modules_of(callee: Callee) -> set[str]:
-    """Return those that define the function, or a method that it overrides."""
+    """Return the names of the modules that define the function, or a method that it overrides."""
     function, owner, name = callee
     if issubclass(type(owner), ModuleType):
         return {owner.__name__}

@@ -12,9 +12,11 @@ NESTED = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 
 
 class Scope:
-    """Attributes:
-    bindings: by name, the expressions that are assigned to it, or the name itself where it is bound otherwise.
-    shared: names that other functions read, or that belong to another scope.
+    """The source of one function or module, with the places where it binds its names.
+
+    Attributes:
+        bindings: by name, the expressions that are assigned to it, or the name itself where it is bound otherwise.
+        shared: names that other functions read, or that belong to another scope.
     """
 
     def __init__(self, node: ast.Module | ast.FunctionDef, path: str) -> None:
@@ -31,12 +33,13 @@ class Scope:
                 self.bindings[part.id].append(value)
 
     def running_call(self, frame: FrameType) -> ast.Call | None:
+        """Return the call in the source that a frame is executing; None if it isn't found."""
         _, line, _, column = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
         calls = (part for part in self._nodes if isinstance(part, ast.Call))
         return next((call for call in calls if (call.end_lineno, call.end_col_offset) == (line, column)), None)
 
     def loops_around(self, line: int) -> list[int]:
-        """Return their first lines."""
+        """Return the first line of each loop that contains a line."""
         loops = (part for part in self._nodes if isinstance(part, ast.For | ast.While))
         return [loop.lineno for loop in loops if loop.lineno <= line <= (loop.end_lineno or line)]
 
@@ -47,7 +50,7 @@ class Scope:
 
 
 def scope_of(code: CodeType) -> Scope | None:
-    """Return None if the source can't be read."""
+    """Return the scope of a code object; None if its source can't be read."""
     path = code.co_filename
     tree = _parsed("".join(linecache.getlines(path)))
     if tree is None:
@@ -71,6 +74,7 @@ def _parsed(source: str) -> ast.Module | None:
 
 
 def _walk(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield a node and its descendants, without entering nested functions and classes."""
     yield node
     for child in () if isinstance(node, NESTED) else ast.iter_child_nodes(node):
         yield from _walk(child)
@@ -81,6 +85,7 @@ def _parameters_in(node: ast.AST) -> set[str]:
 
 
 def _shared_by(node: ast.AST) -> set[str]:
+    """Return the names that a node shares with another scope: declared ones, or those that a nested scope uses."""
     if isinstance(node, ast.Global | ast.Nonlocal):
         return {*node.names}
     if not isinstance(node, NESTED):

@@ -33,6 +33,8 @@ IsMonitored = Callable[[str | None], bool]  # given the name of a metric, if it 
 
 
 class Escape(Exception):
+    """A tainted value is used for more than logging, or can't be followed. The message is the file and line."""
+
     def __init__(self, path: str, line: int) -> None:
         super().__init__(f"{os.path.basename(path)}:{line}")
 
@@ -50,6 +52,7 @@ def first_escape(frame: FrameType, *, num_outputs: int, is_monitored: IsMonitore
 
 
 def _follow_upwards(frame: FrameType, num_outputs: int, is_monitored: IsMonitored) -> None:
+    """Raise Escape if the result of a frame's running call escapes there, or in the callers that it reaches."""
     outer = frame
     while outer.f_code.co_name in INLINE_FRAMES and outer.f_back is not None:
         outer = outer.f_back
@@ -106,6 +109,7 @@ class Flow:
         self.returns_taint = False
 
     def run(self, tainted: Iterable[str] = (), *, is_conditional: bool = False) -> None:
+        """Analyse the scope with these names tainted, again and again until no further holder is found."""
         holders = None
         while holders != self.holders:
             holders = {*self.holders}
@@ -116,11 +120,13 @@ class Flow:
                 self._block(self._scope.body)
 
     def _require(self, is_shown: bool) -> None:
+        """Raise Escape at the present line, unless the use is shown to be harmless."""
         if not is_shown:
             raise Escape(self._scope.path, self._line)
 
     @contextmanager
     def _depending(self, is_tainted: bool) -> Iterator[None]:
+        """Treat the code in this context as running under a tainted condition, if `is_tainted`."""
         before = self._is_conditional
         self._is_conditional |= is_tainted
         yield
@@ -162,6 +168,7 @@ class Flow:
                 self._require(not self._parts(node))
 
     def _branches(self, is_tainted: bool, blocks: Iterable[Sequence[ast.stmt]]) -> None:
+        """Analyse alternative blocks under a condition. A name is tainted afterwards if it is so after any of them."""
         before = self._tainted
         after = set[str]()
         for block in blocks:
@@ -196,7 +203,10 @@ class Flow:
         self._block(node.body)
 
     def _try(self, node: ast.Try) -> None:
-        """A handler may begin after any statement."""
+        """Analyse a `try` statement.
+
+        A handler may begin after any statement, so it sees all names that were ever tainted in the body.
+        """
         earlier = self._ever_tainted
         self._ever_tainted = {*self._tainted}
         self._block(node.body)
@@ -240,6 +250,7 @@ class Flow:
         self.holders.add(name)
 
     def _own_name(self, node: ast.expr) -> str:
+        """Return the name of a parameter or of a variable that this scope binds. Any other expression escapes."""
         name = node.id if isinstance(node, ast.Name) else ""
         if name in self._scope.parameters:
             self.line_of_change = self._line
@@ -248,6 +259,7 @@ class Flow:
         return name
 
     def _is_new(self, node: ast.expr) -> bool:
+        """Return whether an expression makes a new object, which no other code can hold."""
         if not isinstance(node, ast.Call):
             return isinstance(node, (*LITERALS, ast.BinOp, ast.UnaryOp))
         callee = callee_of(node, self._variables)
@@ -299,10 +311,11 @@ class Flow:
         return self._parts(node)
 
     def _parts(self, node: ast.AST) -> bool:
+        """Analyse all children of a node, and return whether any is tainted."""
         return any([*map(self._value, ast.iter_child_nodes(node))])
 
     def _in_turn(self, parts: Iterable[ast.AST]) -> bool:
-        """Each part may decide whether the later ones are evaluated."""
+        """Return whether any part is tainted, where each part may decide whether the later ones are evaluated."""
         is_tainted = False
         for part in parts:
             with self._depending(is_tainted):
@@ -310,6 +323,7 @@ class Flow:
         return is_tainted
 
     def _call(self, node: ast.Call) -> bool:
+        """Return whether a call's result is tainted. Raises Escape if the call may let a tainted value escape."""
         callee = callee_of(node, self._variables)
         receiver = node.func.value if isinstance(node.func, ast.Attribute) else node.func
         arguments = _arguments_of(node)
