@@ -1,4 +1,4 @@
-"""Checks from its run folder alone that a run kept all promises; shares no code with the job."""
+"""Checks from its run folder alone that a run kept all promises; shares only the format of events with the job."""
 
 from bisect import bisect_left
 from collections import Counter

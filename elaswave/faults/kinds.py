@@ -150,7 +150,7 @@ class Flip(Fault):
         if self.target is Target.COPY and not (job.copies and job.workers > 1):
             yield "target", "nobody holds snapshots: see snapshot.copies"
         if not job.checked:
-            problem = "nobody would notice: DeepSpeed's engine has no digests of its memory; flip bits in other jobs"
+            problem = "nobody would notice: only a pipeline that `elaswave launch` starts is checked for flipped bits"
             yield "what", problem
 
 

@@ -422,7 +422,8 @@ def page(report: Mapping[str, Any]) -> str:
     if report.get("is_beyond_limit"):
         console.print(f"This job, and every column with a *, is {BEYOND_LIMIT}.\n")
     console.print(by_policy("By policy", policies))
-    for title, key in (("Goodput by number of devices", "by_ranks"), ("By hours between a device's", "by_mtbf_h")):
+    sweeps = {"by_ranks": "Goodput by number of devices", "by_mtbf_h": "By hours between a device's failures"}
+    for key, title in sweeps.items():
         sweep = report[key]
         rows = ((name, *(f"{point['goodput'][name]:.2%}" for point in sweep)) for name in policies)
         columns = [f"{point['at']:,.0f}{'*' if point.get('is_beyond_limit') else ''}" for point in sweep]

@@ -22,7 +22,7 @@ from elaswave.lab.policies import ROOM
 class Cuts:
     """The cuts of all micro-batches of a step: a few, each for a range of positions in assignment order."""
 
-    bounds: np.ndarray  # (K, C + 1) int64, of C chunks; see `graph`
+    bounds: np.ndarray  # (K, C + 1) int64, of C chunks; see `fluid_cuts`
     begins: np.ndarray  # (K + 1,) int64, the first position with each cut, and then the number of micro-batches
 
     @property

@@ -29,7 +29,7 @@ Shard = tuple[torch.Tensor, Mapping[str, torch.Tensor], torch.Tensor | None]
 
 
 class AdamW(torch.optim.Optimizer):
-    """AdamW (decoupled weight decay) for float32 parameters on CPU; its state has the names and shapes of torch's.
+    """AdamW (decoupled weight decay) for float32 parameters; its state has the names and shapes of torch's.
 
     Results differ from those of `torch.optim.AdamW` in the last place of some elements: torch fuses multiplication and
     addition in the mean, and in some elements of the mean of squares, and the square root that it uses isn't always
