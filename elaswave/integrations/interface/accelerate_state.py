@@ -41,6 +41,7 @@ ACCELERATE_WORLD = Patch(
 
 
 def install(world: World) -> None:
+    """Patch Accelerate's states and collectives, so that `world` answers them."""
     ACCELERATE_WORLD.check()
     state: Any = PartialState
     prepare_backend = state._prepare_backend
@@ -53,7 +54,7 @@ def install(world: World) -> None:
 
     @contextmanager
     def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
-        """Unless ranks are real, every worker gets all, so that no part is lost with a worker."""
+        """Yield this rank's part of the inputs if ranks are real; else all, so that a failure loses no part."""
         if world.divides_work():
             with split(self, inputs, apply_padding) as part:
                 yield part
@@ -62,7 +63,11 @@ def install(world: World) -> None:
                 yield inputs
 
     def type_under_torchrun(self: Any) -> DistributedType:
-        """A sharded model has a process group, and none of the attributes that a script expects beside `FSDP`."""
+        """Return the `distributed_type` that the script would see under torchrun, such as `MULTI_GPU`.
+
+        With a sharded model the stored type stays: there is a process group, but none of the attributes that a script
+        expects beside `FSDP`.
+        """
         own_type = vars(self)["distributed_type"]
         if own_type is not DistributedType.NO or world.size == 1 or distributed_c10d.is_initialized():
             return own_type
@@ -83,12 +88,18 @@ def install(world: World) -> None:
 
 
 def answered_by(answer: Callable[[], int]) -> property:
-    """In place of an attribute that a framework's constructor sets for a single process."""
+    """Return a property that calls `answer`, and ignores assignments.
+
+    It replaces an attribute that a framework's constructor sets for a single process.
+    """
     return property(lambda _: answer(), lambda *_: None)
 
 
 def distributed_type_for_script(answer: Callable[[Any], DistributedType]) -> property:
-    """For a state of Accelerate. Libraries get its true value, as they would use a process group or DeepSpeed."""
+    """Return a `distributed_type` property for a state of Accelerate, which gives the script's own code `answer`.
+
+    Libraries get the stored value, as they would use a process group or DeepSpeed.
+    """
 
     def read(state: Any) -> DistributedType:
         if "distributed_type" not in vars(state):  # the state has been reset
@@ -102,7 +113,7 @@ def distributed_type_for_script(answer: Callable[[Any], DistributedType]) -> pro
 
 
 class Operations:
-    """Its methods have the arguments of Accelerate's functions."""
+    """Accelerate's collectives, served by a `World`. The methods have the arguments of Accelerate's functions."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -27,7 +27,7 @@ SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the ful
 
 
 def world_changes(workers: int) -> list[str]:
-    """For a run from a release that showed scripts a single process."""
+    """Return the notices for a resumed run from a release that showed scripts a single process."""
     change = f"the script sees a world size of {workers} and the values of all ranks, so what it derives may change"
     return [change] if workers > 1 else []
 
@@ -40,7 +40,10 @@ def refuse_split_by_node(loader: Any) -> None:
 
 
 def _drops_last(loader: Any) -> bool:
-    """Other batch samplers than torch's may draw anew each time how many batches they have."""
+    """Return whether the loader has torch's own `BatchSampler` with `drop_last`, and a known length.
+
+    Other batch samplers may draw anew each time how many batches they have.
+    """
     batch_sampler = loader.batch_sampler
     if isinstance(loader.dataset, IterableDataset) or type(batch_sampler) is not BatchSampler:
         return False
@@ -48,14 +51,17 @@ def _drops_last(loader: Any) -> bool:
 
 
 def limit_by_batches(loader: Any, workers: int) -> int | None:
-    """The batches of an epoch, if Accelerate leaves some out; it deals out whole batches."""
+    """Return how many batches an epoch has if Accelerate drops some, or else None. It deals out whole batches."""
     if not _drops_last(loader):
         return None
     return _limit(loader, len(BatchSamplerShard(loader.batch_sampler, workers)), workers)
 
 
 def limit_by_samples(loader: Any, workers: int) -> int | None:
-    """The same for a `DistributedSampler`, which deals out samples."""
+    """Return how many batches an epoch has if some are dropped behind a `DistributedSampler`, or else None.
+
+    That sampler deals out samples, not batches.
+    """
     if not _drops_last(loader):
         return None
     samples_per_worker = math.ceil(len(loader.batch_sampler.sampler) / workers)
@@ -72,7 +78,7 @@ def _limit(loader: Any, rounds: int, workers: int) -> int | None:
 
 
 class DealtSamples(Sampler[int]):
-    """The samples in their order, such that batch after batch is that of rank after rank of a `DistributedSampler`.
+    """A sequential sampler whose successive batches are those that a `DistributedSampler` gives to successive ranks.
 
     Each round has the same samples as before. A last one that isn't full stays as it is, as no sample is repeated.
     """
@@ -94,7 +100,10 @@ class DealtSamples(Sampler[int]):
 
 
 def dealt_by_samples(loader: Any, workers: int) -> DataLoader | None:
-    """None if the batches stay as they are: in a random order, any samples may come to a rank."""
+    """Return a loader with the batches that a `DistributedSampler` would give the ranks, in turn.
+
+    Returns None if the batches can stay as they are: in a random order, any samples may come to a rank.
+    """
     is_plain = type(loader.sampler) is SequentialSampler and type(loader.batch_sampler) is BatchSampler
     if workers == 1 or not is_plain or (loader.batch_size or 1) == 1:
         return None
@@ -103,9 +112,10 @@ def dealt_by_samples(loader: Any, workers: int) -> DataLoader | None:
 
 
 def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = False) -> bool:
-    """Whether it calls the data set's `set_epoch`. It doesn't if a sampler within a wrapped batch sampler has one.
+    """Return whether Accelerate calls the data set's `set_epoch`.
 
-    `is_seedable`: it replaces a random sampler by one of its own, which has.
+    It doesn't if a sampler within a wrapped batch sampler has that method. With `is_seedable`, Accelerate replaces a
+    random sampler by one of its own, which has it.
     """
     if is_seedable and workers > 1 and isinstance(loader.sampler, RandomSampler):
         return False
@@ -115,7 +125,7 @@ def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = Fals
 
 
 def sampler_of_rank(own: DistributedSampler, rank: int, workers: int) -> DistributedSampler:
-    """That which the script makes on another rank."""
+    """Return the `DistributedSampler` that the script creates on another rank, given this rank's `own`."""
     sampler = copy.copy(own)
     DistributedSampler.__init__(sampler, own.dataset, workers, rank, own.shuffle, own.seed, own.drop_last)
     sampler.epoch = own.epoch
@@ -127,5 +137,8 @@ def rounds_in(batches: int, workers: int) -> int:
 
 
 def share_of_full_step(batches: int, workers: int, accumulation: int) -> float:
-    """The factor for a step's mean gradient, as Accelerate and Lightning divide each loss by `accumulation`."""
+    """Return the factor for a step's mean gradient, which is below 1 in a step with fewer rounds.
+
+    Accelerate and Lightning divide each loss by `accumulation`, also in such a step.
+    """
     return rounds_in(batches, workers) / accumulation

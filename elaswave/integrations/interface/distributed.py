@@ -1,6 +1,6 @@
-"""The functions of `torch.distributed` in a script whose elastic framework has made no process group.
+"""Replacements for functions of `torch.distributed`, for a script whose elastic framework has no process group.
 
-All others miss that group, and an unedited script then falls back.
+All other functions fail for lack of that group, and an unedited script then falls back.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -55,7 +55,10 @@ AFTER_EVALUATION = (
 
 
 class Distributed:
-    """Its methods have the arguments of torch's functions; `group` is always the default one."""
+    """The functions of `torch.distributed`, served by a `World`.
+
+    The methods have the arguments of torch's functions; `group` is always the default group.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -73,6 +76,8 @@ class Distributed:
         _replace(replacements)
 
     def _is_initialized(self) -> Callable[[], bool]:
+        """Return the replacement for `is_initialized`, which also tells a script of ranks that have no group."""
+
         def is_initialized() -> bool:
             if distributed_c10d.is_initialized():
                 return True
@@ -83,6 +88,11 @@ class Distributed:
     def _served(
         self, plain: Callable[..., Any], answer: Callable[..., Any], *, only_in_batches: bool = False
     ) -> Callable[..., Any]:
+        """Return a wrapper that sends each call either to torch's function `plain` or to the method `answer`.
+
+        Calls for other groups and in child processes go to `plain`. So do most calls outside of batches if a sharded
+        model has a real process group, and all of them with `only_in_batches`.
+        """
         group_index = answer.__code__.co_varnames.index("group") - 1
         has_values = plain.__name__ not in ("barrier", "destroy_process_group")
         combines_values = plain.__name__.startswith(("all_", "gather"))
@@ -117,7 +127,7 @@ class Distributed:
         return _work(async_op)
 
     def destroy_process_group(self, group: None = None) -> None:
-        """There is none."""
+        """Do nothing, as there is no process group."""
 
     def all_reduce(
         self, tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: None = None, async_op: bool = False
@@ -134,7 +144,7 @@ class Distributed:
         async_op: bool = False,
         **_: Any,
     ) -> dist.Work | None:
-        """Only the destination gives a list."""
+        """Gather the tensors of all ranks into `gather_list`, which only the destination passes."""
         _fill(gather_list or (), self._gather("dist.gather", tensor.detach(), len(gather_list or ())))
         return _work(async_op)
 
@@ -184,6 +194,7 @@ class Distributed:
 
 
 def _replace(replacements: Mapping[Callable[..., Any], Callable[..., Any]]) -> None:
+    """Replace functions in all modules that have imported them, except in the internal modules of torch."""
     for name, module in modules_that_may_hold([*map(id, replacements)]):
         is_inside_torch = name.startswith("torch.") and module not in (dist, dist_nn, dist_nn.functional)
         for plain, replacement in replacements.items():

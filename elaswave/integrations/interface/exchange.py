@@ -53,12 +53,12 @@ OF_EVALUATION_MAX = 1 << 16  # bytes in the journal for one of its many collecti
 
 
 def launched_rank() -> int:
-    """A spare has that of another worker until it replaces one."""
+    """Return the rank from the launcher. A standby has that of another worker until it replaces one."""
     return int(rank_variables(int(given_local_rank() or 0), hidden_variables).get("RANK", "0"))
 
 
 def wait_for_rank(job: Job | None, until: Callable[[], bool] = lambda: False) -> None:
-    """Block a spare until it replaces a worker."""
+    """Block a standby until it replaces a worker, or until `until` returns true."""
     if job is None:
         wait_for_local_rank(until)
     else:
@@ -66,6 +66,7 @@ def wait_for_rank(job: Job | None, until: Callable[[], bool] = lambda: False) ->
 
 
 def shares_folder_with_main(folder: Path) -> bool:
+    """Return whether this node sees the first node's run folder: it is that node, or finds several nodes' events."""
     return hidden_variables.get("GROUP_RANK", "0") == "0" or len([*folder.glob(f"{EVENTS_FOLDER}/node-*")]) > 1
 
 
@@ -77,6 +78,7 @@ def check_storable(call: str, value: Any) -> None:
 
 
 def _text_of(call: str, value: Any, bytes_max: int) -> str:
+    """Encode a collective's value as text. Raises NotElastic if it can't be sent, or exceeds `bytes_max`."""
     check_storable(call, value)
     if (text := states.as_text(value, bytes_max)) is None:
         reason = f"outside of a training, a worker sends at most {bytes_max >> 20} MB"
@@ -89,9 +91,10 @@ def _device() -> torch.device:
 
 
 def were_others_divided(loop: Loop) -> bool:
-    """In a replay: whether their ranks had shares of the evaluation that follows.
+    """Return, in a replay, whether the other workers divided the following evaluation among their ranks.
 
-    They had while all were there. A collective knows it also where a rank has failed since the last step.
+    They did while every rank had a worker. A recorded collective tells it also where a rank has failed since the last
+    step.
     """
     event = loop.replay.peek(takes_pending=True)
     if event is not None and event.kind == ReplayKind.COLLECTIVE:
@@ -100,7 +103,10 @@ def were_others_divided(loop: Loop) -> bool:
 
 
 def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
-    """Survivors repeat it if a worker fails meanwhile. A replay takes the values from the journal."""
+    """Exchange a value among the workers of a training, and return the values by rank.
+
+    Survivors repeat the exchange if a worker fails meanwhile. A replay takes the values from the journal.
+    """
     replay = loop.replay
     workers = loop.workers
     loop.close_left_step()
@@ -157,7 +163,10 @@ def barrier_in_training(loop: Loop) -> None:
 
 
 def await_files(run: Path, paths: Collection[Path], call: str) -> None:
-    """Before the training: until other workers have written them, or have gone on without."""
+    """Wait until other workers have written these files, or have begun the training without them.
+
+    Raises DeadlineExceeded after `elasticity.start_timeout_s`.
+    """
     deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
     pause_s = FIRST_POLL_S
     while not _are_over(run, paths):
@@ -169,11 +178,15 @@ def await_files(run: Path, paths: Collection[Path], call: str) -> None:
 
 
 def _are_over(run: Path, paths: Collection[Path]) -> bool:
+    """Return whether a wait for files is over: all exist, or the training has begun."""
     return all(path.exists() for path in paths) or has_begun(run)
 
 
 class BeforeTraining:
-    """Workers have no links yet. Each leaves a file in the run folder, which restarted workers and spares find, too."""
+    """Collectives before the first training, when the workers aren't connected yet.
+
+    Each worker leaves a file in the run folder, which restarted workers and standbys find, too.
+    """
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
@@ -182,12 +195,15 @@ class BeforeTraining:
         self._offer_bytes_left = SHARE_BYTES_MAX
 
     def begin_share(self) -> None:
-        """Of an evaluation, which may gather in every batch."""
+        """Switch to the higher limits for a rank's share of an evaluation, which may gather in every batch."""
         if self._share_bytes_left is None:
             self._share_bytes_left = SHARE_BYTES_MAX
 
     def exchange(self, call: str, value: Any, job: Job | None, *, source: int | None) -> Values | None:
-        """`source`: the only rank whose value is needed, if there is one."""
+        """Exchange a value through files, and return the values by rank.
+
+        `source` is the only rank whose value is needed, if there is such a rank.
+        """
         folder = arrival.first_folder()
         self._num_exchanges += 1
         if folder is None:
@@ -207,7 +223,10 @@ class BeforeTraining:
         return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
 
     def offer(self, call: str, parts: list[Any], job: Job | None) -> Values:
-        """See `World.offer`. These have a limit of their own, so that they leave room for the script's collectives."""
+        """Exchange a list through files, and return the lists by rank; see `World.offer`.
+
+        These lists have a size limit of their own, so that they leave room for the script's collectives.
+        """
         folder = arrival.first_folder()
         assert folder is not None
         text = states.as_text(parts, self._offer_bytes_left) or ""
@@ -229,7 +248,7 @@ class BeforeTraining:
         return text
 
     def barrier(self, job: Job | None) -> None:
-        """For the workers of this node, and for the main one if its files are seen here."""
+        """Wait for the workers of this node, and for the main worker if its files are visible here."""
         if (folder := arrival.first_folder()) is not None:
             ranks = {*self._ranks_of_node(), *([0] if shares_folder_with_main(folder) else [])}
             self._meet(folder, "a barrier", "", ranks, job)
@@ -239,6 +258,7 @@ class BeforeTraining:
         return range(first, first + int(hidden_variables.get("LOCAL_WORLD_SIZE", "1")))
 
     def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> Mapping[int, Path]:
+        """Write this rank's file for the next collective, wait for those of `ranks`, and return their paths."""
         folder = run / FOLDER / str(next(self._numbers))
         paths = {rank: folder / str(rank) for rank in ranks}
         is_over = partial(_are_over, run, paths.values())
@@ -253,7 +273,10 @@ class BeforeTraining:
 
 
 class AfterTraining:
-    """Among those that have ended it, and have not failed since. The main one leaves the values for later workers."""
+    """Collectives after a training, among the workers that have finished it and have not failed since.
+
+    The main worker leaves the values in the run folder for later workers.
+    """
 
     def __init__(self) -> None:
         self._counts = Counter[int]()  # by the training that follows
@@ -281,7 +304,10 @@ class AfterTraining:
 
 
 def offer_after_training(stay: Stay, call: str, rank: int, parts: list[Any]) -> Values:
-    """See `World.offer`. Later workers don't come here, so nothing is counted or left for them."""
+    """Exchange a list after a training, and return the lists by rank; see `World.offer`.
+
+    Later workers don't come here, so nothing is counted or left for them.
+    """
     text = states.as_text([rank, parts], VALUE_BYTES_MAX) or _text_of(call, [rank, []], VALUE_BYTES_MAX)
     return dict(
         states.from_text(text.decode(), _device()) for text in main_tasks.meetings(stay).gather(call, text.encode())
@@ -289,7 +315,10 @@ def offer_after_training(stay: Stay, call: str, rank: int, parts: list[Any]) -> 
 
 
 def check_none_has_failed() -> None:
-    """Behind a rank's share of an evaluation after the training. It waits for nobody, as one may evaluate alone."""
+    """Raise ConfigError if a worker has failed, so that an evaluation after the training lacks its share.
+
+    A rank calls this after its own share. It waits for nobody, as a worker may evaluate alone.
+    """
     stay = current_stay()
     if stay is None or not stay.has_state:
         return

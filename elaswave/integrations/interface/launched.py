@@ -85,7 +85,7 @@ _is_announced = False  # the user has been told about `unedited_script`
 
 
 def has_launcher() -> bool:
-    """Whether an agent of elaswave has started this process."""
+    """Return whether an agent of elaswave has started this process."""
     return NODE_SOCKET in os.environ
 
 
@@ -111,12 +111,16 @@ def hide_launcher() -> None:
 
 
 def _show_world(rank: str) -> None:
+    """Set `RANK` and `WORLD_SIZE` for the script, and let `world` answer torch and Accelerate."""
     os.environ.update(RANK=rank, WORLD_SIZE=str(initial_workers()))
     _install_world()
 
 
 def show_size(workers: int) -> None:
-    """A training keeps the world size of the run that it continues. 0 when it is over."""
+    """Set the world size that the script sees during a training; pass 0 when the training is over.
+
+    A training keeps the world size of the run that it continues.
+    """
     world.resumed_size = workers
     if workers > 1:
         _install_world()
@@ -177,14 +181,17 @@ def join(seed: int | None) -> Job:
 
 
 def _with_seed(config: Config, seed: int | None) -> Config:
-    """Without one, the seed that the script has given to torch counts."""
+    """Return the config with this seed. With None it is unchanged, and the seed that the script gave torch counts."""
     if seed is None:
         return config
     return config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
 
 
 def _take_unused_job(job: Job, seed: int | None) -> Job:
-    """An `Accelerator` has joined it, and has trained nothing. A worker has only one connection to its agent."""
+    """Reuse the job that an `Accelerator` has joined without training, and give it this seed.
+
+    A worker has only one connection to its agent.
+    """
     global _held_job
     _held_job = None
     member = job.member
@@ -193,7 +200,11 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
 
 
 def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
-    """The result may differ from stock's. That is no reason to end a run, or to take it from its checkpoint."""
+    """Raise `difference` if an unedited script can still fall back to its own processes; otherwise warn.
+
+    It says why the result may differ from the stock framework's. That is no reason to end a run, or to take it from its
+    checkpoint.
+    """
     is_early = this_worker.may_fall_back and not (is_resumed or arrival.is_spare())
     if unedited_script and has_launcher() and is_early:
         raise difference
@@ -201,7 +212,7 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:
-    """Check, behind a training, that it took place in the job."""
+    """Raise NotElastic if a training that has just ended did not take place in the job."""
     if not job.member.is_in_job:
         reason = "has trained in each worker alone, past the classes of elaswave"
         raise NotElastic(package, entry, reason, "look whether something is replaced in the script")
@@ -215,7 +226,10 @@ world = World(role)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
-    """The given job; or a new one, which all workers end together when their scripts end, or by `release_job`."""
+    """Return the given job, or else join a new one and hold it open.
+
+    All workers end a held job together when their scripts end, or by `release_job`.
+    """
     global _held_job
     if job is None:
         job = join(seed)
@@ -230,7 +244,7 @@ def held_job() -> Job | None:
 
 
 def release_job(job: Job) -> None:
-    """End its training. A job that has trained nothing stays for the next one."""
+    """End the training of a job that `hold_job` has opened. A job that has trained nothing stays for the next."""
     if job is _held_job and (job._has_begun or not has_launcher()):
         _release_held_job()
 
@@ -289,7 +303,10 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
 
 
 def _let_main_go_first(lock_path: Path, run: Path) -> None:
-    """Otherwise two processes would do the block as the main one."""
+    """Wait a limited time until the main worker has created the lock file.
+
+    Otherwise two processes would do the block as the main worker.
+    """
     deadline = Deadline(MAIN_TIMEOUT_S)
     while not (lock_path.exists() or has_begun(run) or role.is_main() or deadline.passed()):
         time.sleep(POLL_S)
@@ -299,7 +316,10 @@ _name_numbers = Counter[str]()
 
 
 def name_of_main_worker(own_name: str) -> str:
-    """Outside of a training: the main worker's name of a folder at this place, which may have the time in it."""
+    """Return the name that the main worker gives to a folder at this place in the script.
+
+    Such a name may have the time in it. Within a training, this returns `own_name`.
+    """
     run = current_run_folder()
     is_training = not successor.setup.is_running and current_stay() is None
     if run is None or not is_worker() or is_training or successor.setup.is_explicit:
@@ -315,7 +335,10 @@ def name_of_main_worker(own_name: str) -> str:
 
 
 def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
-    """The JSON value that a process of this job has stored first under a name; `value` if none has."""
+    """Return the JSON value that a process of this job has first stored under a name; `value` if none has.
+
+    With `may_store`, this process stores `value` if it is the first.
+    """
     if (run := current_run_folder()) is None or not is_worker():
         return value
     path = run / PREPARED_FOLDER / f"{name}.json"
@@ -329,13 +352,16 @@ def stored_value(name: str, value: Any, *, may_store: bool) -> Any:
 
 @contextmanager
 def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[None]:
-    """See `PartialState.main_process_first` and `TrainingArguments.main_process_first`."""
+    """Let one process run the block before the others.
+
+    This replaces `PartialState.main_process_first` and `TrainingArguments.main_process_first`.
+    """
     with prepare_once(everywhere=not local):
         yield
 
 
 def wait_for_everyone(_: Any) -> None:
-    """See `PartialState.wait_for_everyone`."""
+    """Serve `PartialState.wait_for_everyone`; see `World.framework_barrier`."""
     world.framework_barrier()
 
 

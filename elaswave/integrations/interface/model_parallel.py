@@ -8,19 +8,22 @@ from elaswave.state import states
 
 
 def index_of(loop: Loop) -> int:
-    """This worker's rank as torch's meshes have it: the main worker's group is the first."""
+    """Return this worker's rank in torch's device meshes, where the main worker's group is the first."""
     workers = loop.workers
     return workers.ids.index(workers.own_id) if workers.has_state else exchange.launched_rank()
 
 
 def rank_for(loop: Loop, turn: int) -> int:
-    """That of this worker, while its group computes the batch with this place in a round."""
+    """Return this worker's rank while its group computes the batch with index `turn` in a round."""
     partners = loop.assignment.partners
     return turn if partners == 1 else turn * partners + index_of(loop) % partners
 
 
 def gather_in_batch(loop: Loop, call: str, value: Any, size: int) -> list[Any] | None:
-    """See `BatchCollectives.gather`. A group is always whole, so it gives the values of its ranks as one."""
+    """Gather a value from all ranks within a batch; see `BatchCollectives.gather`.
+
+    A model-parallel group is always complete, so it contributes the values of its ranks as one.
+    """
     partners = loop.assignment.partners
     if partners == 1:
         return loop.collectives.gather(call, value, size)

@@ -12,10 +12,10 @@ from elaswave.launch.worker.arrival import starts_as_main
 
 
 def check_releases(internals: Patch, classes: Collection[type] = (), own_methods: Collection[str] = ()) -> None:
-    """Check a declaration. An untested release must also have the public methods that our `classes` override.
+    """Check that the installed framework has the private names that `internals` declares.
 
-    If one was renamed, ours would never be called, and each worker might train alone on all data. The framework is
-    not expected to have `own_methods`.
+    An untested release must also have the public methods that our `classes` override. If one was renamed, ours would
+    never be called, and each worker might train alone on all data. The framework is not expected to have `own_methods`.
     """
     internals.check()
     version = installed(internals.package)
@@ -34,7 +34,7 @@ def _warn_once(package: str, version: str) -> None:
 
 
 def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:
-    """Which methods of the framework are missing, or are called in another way than ours expect."""
+    """Yield a message for each overridden method that the framework lacks, or calls in another way than expected."""
     our_bases = [base for base in kind.__mro__ if base.__module__.startswith("elaswave.")]
     their_bases = [base for base in kind.__mro__ if base not in our_bases]
     attributes = [attribute for base in our_bases for attribute in vars(base).values()]

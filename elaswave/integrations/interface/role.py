@@ -1,4 +1,4 @@
-"""Which worker is a framework's main process, the one that logs and writes, and how another one takes over.
+"""Decides which worker is a framework's main process, which logs and writes, and lets another one take over.
 
 `script/loop/main_tasks.py` sees to it that what the main process does alone is done, also if it fails.
 """
@@ -19,7 +19,10 @@ from elaswave.script.loop.main_tasks import main_tasks
 
 
 class Role:
-    """The role of this process. `is_main_at_start` returns whether it is the main one before its first training."""
+    """The role of this process: whether it is the main worker, which logs and writes.
+
+    `is_main_at_start` returns whether it is the main worker before its first training.
+    """
 
     def __init__(self, is_main_at_start: Callable[[], bool]) -> None:
         self._is_main_at_start = is_main_at_start
@@ -29,7 +32,7 @@ class Role:
         self._acts_as_main = False  # for the time of one task
 
     def follow_job(self, job: Job, on_takeover: Callable[[], None] | None = None) -> None:
-        """Take the role from a job, also after its training. Keeps neither argument in memory.
+        """Let a job decide this worker's role, also after its training. Both arguments are held only weakly.
 
         `on_takeover` is a method, which is called once, when this worker becomes the main one.
         """
@@ -41,7 +44,7 @@ class Role:
 
     @property
     def job(self) -> Job | None:
-        """The one that is followed, until its training is over."""
+        """The job from which the role is taken; None once its training is over."""
         job = self._job()
         return None if job is None or job.member.has_finished else job
 
@@ -57,23 +60,24 @@ class Role:
 
     @property
     def is_in_setup(self) -> bool:
+        """Whether the script is still in its setup, the part before the training."""
         return successor.setup.is_running
 
     @property
     def is_sandboxed(self) -> bool:
-        """A standby or a replay must have no effect outside of its process."""
+        """Whether this process is in the write sandbox: a standby or a replay must have no effect outside of it."""
         return seal.is_sealed()
 
     def is_script_asking(self) -> bool:
-        """Whether the question that is being answered is the script's, and not a framework's own."""
+        """Return whether the script, and not a framework, has asked the question that is being answered."""
         return successor.is_script_asking()
 
     def as_attribute(self) -> int:
-        """`is_main` for a framework's attribute, which scripts read in place of asking."""
+        """Return `is_main` as a value for a framework's attribute, which notices when a script reads it."""
         return successor.Answer(self.is_main())
 
     def is_main(self) -> bool:
-        """Whether this worker is the main one, as far as it knows."""
+        """Return whether this is the main worker, as far as it knows."""
         if self.is_in_extra_batch:
             return False  # so that these lines print and write nothing
         if (loop := self._loop()) is not None and (loop.status.step_is_abandoned or loop.status.is_silent):
@@ -87,7 +91,11 @@ class Role:
         return self._is_main or self._acts_as_main
 
     def claim_main_task(self, *, do_all_wait: bool = True) -> bool:
-        """Whether this worker is to do what follows for all. Waits: false only when the main worker has done it."""
+        """Return whether this worker is to do what follows for all, such as logging or saving.
+
+        Another worker waits, and gets false only when the main worker has done the task. Without `do_all_wait`, only
+        the worker that is next in line waits.
+        """
         self.is_main()
         main_tasks.claim(do_all_wait=do_all_wait)
         is_main = self.is_main()
@@ -101,16 +109,25 @@ class Role:
         return engine.note_answer(is_main) if isinstance(engine, LoopEngine) else is_main
 
     def pass_point(self, name: str) -> None:
-        """If the main worker's successor is on its way, it gets the state here, and does the tasks that follow."""
+        """Mark a place where the main worker's successor, if one is on its way, gets the state.
+
+        The successor then does the tasks that follow.
+        """
         main_tasks.pass_point(name)
 
     def pass_barrier(self) -> None:
-        """All workers pass this place of the script, without waiting: the main worker's tasks before it are done."""
+        """Note a place in the script that all workers pass, and that ends the main worker's tasks before it.
+
+        This doesn't wait.
+        """
         main_tasks.pass_barrier()
 
     @contextmanager
     def working_alone(self, *, as_main: bool = False) -> Iterator[None]:
-        """In this context a worker acts without the others: it counts no barriers, and waits for nobody."""
+        """Let this worker act without the others in this context: it counts no barriers, and waits for nobody.
+
+        With `as_main`, it is also told that it is the main worker.
+        """
         before = self._acts_as_main
         self._acts_as_main |= as_main
         try:
@@ -120,6 +137,7 @@ class Role:
             self._acts_as_main = before
 
     def _set_is_main(self, is_main: bool) -> None:
+        """Record the role, and call the takeover callback if this worker has just become the main one."""
         was_main = self._is_main
         self._is_main = is_main
         if is_main and was_main is False:
@@ -132,6 +150,6 @@ class Role:
                 on_takeover()
 
     def _loop(self) -> Loop | None:
-        """The loop of the job, until its training is over."""
+        """Return the loop of the job; None once its training is over."""
         engine = None if (job := self.job) is None else job.member.engine
         return engine.loop if isinstance(engine, LoopEngine) else None

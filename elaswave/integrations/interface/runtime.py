@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Runtime:
-    """A view of a job. It has no state of its own, so make one where you need it."""
+    """An adapter's interface to a job. It has no state of its own, so create one where you need it."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -42,7 +42,7 @@ class Runtime:
 
     @property
     def _loop(self) -> Loop:
-        """Not before the models are sharded: asking for it chooses an engine."""
+        """The job's loop. Don't ask for it before the models are sharded, as that chooses an engine."""
         return loop_of(self.job)
 
     # -- setting up --------------------------------------------------------------------------------------------
@@ -57,7 +57,10 @@ class Runtime:
         return self._member.is_in_job
 
     def choose_engine(self, model: nn.Module) -> bool:
-        """Call this before the other methods, as each engine has its own loop. Returns whether that one shards."""
+        """Choose the engine for the kept models, and return whether the model is sharded.
+
+        Call this before the other methods, as each engine has its own loop.
+        """
         return any(map(is_sharded, model.parameters())) or not loop_for_kept_models(self.job).engine.computes_alone
 
     def follow_framework(
@@ -71,16 +74,17 @@ class Runtime:
         replays_batches: bool = True,
         runs_ahead: bool = False,
     ) -> None:
-        """The next loop is a framework's, and the job keeps all of that framework's state.
+        """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
 
         Args:
-            corrections: what a run of an earlier release is told.
+            corrections: the rules that differ from earlier releases, and what a resumed run of those is told.
             after_handover: called in the main worker's successor, when it has loaded the state within a step.
-            held: objects that the framework calls, such as callbacks; those of the script's classes are its variables.
-            structure: returns what is missing from that state, so that only a replay makes it.
-            steps_by_closure: the optimizer's step computes the batches.
-            replays_batches: false if a replayed step can do without any.
-            runs_ahead: the step before an interrupted one may be offered again, too; see docs/sharded.md.
+            held: objects that the framework calls, such as callbacks. Instances of the script's classes count as
+                variables of the script.
+            structure: returns what the kept state lacks, so that only a replay can create it.
+            steps_by_closure: whether the optimizer's step computes the batches, through a closure.
+            replays_batches: whether a replayed step needs its batches.
+            runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
         """
         loop = self._loop
         loop.corrections = corrections
@@ -109,22 +113,28 @@ class Runtime:
 
     @property
     def step_is_abandoned(self) -> bool:
-        """A worker of a sharded model has failed: this step's values are worthless, and it will be offered again."""
+        """Whether a worker of a sharded model has failed, so that this step is invalid and will be offered again."""
         return self._loop.status.step_is_abandoned
 
     @property
     def step_is_logged(self) -> bool:
-        """False if it is abandoned, and if it is computed again after all have run it to its end."""
+        """Whether the present step's values should be logged.
+
+        They should not if it is abandoned, or if it is computed again after all workers have run it to its end.
+        """
         return not (self._loop.status.step_is_abandoned or self._loop.status.is_recomputing)
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether it runs code that the others have finished, or that will run again."""
+        """Whether this worker runs code that the others have finished, or that will run again."""
         return self._loop.is_catching_up
 
     @property
     def has_begun_with_all(self) -> bool:
-        """Whether it has begun the training with the others, who are so at the same line. It has a step by now."""
+        """Whether this worker has begun the training together with the others, so that all are at the same line.
+
+        Ask only once the job has offered a step.
+        """
         loop = self._loop
         if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
             return loop.status.has_founded and not loop.replay.has_replayed
@@ -133,22 +143,25 @@ class Runtime:
 
     @property
     def is_between_batches(self) -> bool:
-        """Whether it is in a training, at a place to which all workers come."""
+        """Whether this worker is in a training but outside of its batches, at a place to which all workers come."""
         return self._loop.is_between_batches
 
     @property
     def batch_in_step(self) -> int:
-        """The number of the batch that it computes; 0 between batches."""
+        """The index in its step of the batch that this worker computes; 0 between batches."""
         return self._loop.status.open_batch or 0
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     def batches_of(self, step: Step) -> Iterator[Any]:
-        """As `iter(step)`, but a worker without a batch gets one that has no effect."""
+        """Iterate over this worker's batches as `iter(step)` does; a worker without any gets one without effect."""
         return batches_of(self._loop, step)
 
     def count_first(self, step: Step, count_of: Callable[[Any], Any]) -> Mapping[int, Any]:
-        """A JSON value of each batch of a step, by number. They are filled in before the first one is computed."""
+        """Return a mapping from the number of each batch of a step to its JSON value of `count_of`.
+
+        The mapping is filled in before the first batch is computed.
+        """
         return step._count_first(count_of)
 
     @property
@@ -157,11 +170,11 @@ class Runtime:
         return self._loop.collectives.only_gathers_values
 
     def cut_batch_short(self) -> bool:
-        """Before the backward pass of such a batch; if this returns true, leave out the rest of it."""
+        """Return whether to leave out the rest of a batch that `only_gathers_values`; ask before its backward."""
         return self._loop.collectives.cut_short()
 
     def skip_replayed_batch(self) -> bool:
-        """In a replay, give the present batch gradients of zero and return true."""
+        """Return whether this is a replay, and if so give the present batch gradients of zero."""
         loop = self._loop
         if loop.replay.is_on:
             give_zero_gradients(loop.kept.parameters())
@@ -173,7 +186,10 @@ class Runtime:
                 parameter.grad.mul_(factor)
 
     def evaluate_once(self, evaluate: Callable[[], list[Any]], bytes_max: int) -> list[Any] | None:
-        """A replay takes the result from the journal. It gets None if that has none."""
+        """Run `evaluate`, record its result in the journal, and return it.
+
+        A replay takes the result from the journal instead, and gets None if the journal has none.
+        """
         replay = self._loop.replay
         if replay.is_following:
             recorded = replay.decode(replay.take(ReplayKind.EVALUATION))
@@ -186,7 +202,10 @@ class Runtime:
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
-        """For an evaluation that a new worker or a repeated step leaves out, or does in another way."""
+        """Keep what runs in this context out of the journal, and out of the count of evaluations.
+
+        This is for an evaluation that a new worker or a repeated step leaves out, or does in another way.
+        """
         loop = self._loop
         evaluations_before = loop.status.num_evaluations
         with loop.replay.unrecorded():
@@ -194,13 +213,13 @@ class Runtime:
         loop.status.num_evaluations = evaluations_before
 
     def leave_loop(self) -> None:
-        """The framework has stopped, although the job has offered a further step."""
+        """Close the loop when the framework has stopped, although the job has offered a further step."""
         self._loop.close_left_step()
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        """JSON for a framework's checkpoint, with which a run continues on any number of workers."""
+        """Return the JSON for a framework's checkpoint with which a run continues on any number of workers."""
         loop = self._loop
         return {
             "exponents": loop.gradients.exponents,
@@ -215,7 +234,10 @@ class Runtime:
         return None if position is None else go_on(self._loop, loader, position)
 
     def planned_steps_of_run(self, models: Sequence[nn.Module]) -> int | None:
-        """Of the first loop of the earlier run that has trained these weights; None if its events aren't found."""
+        """Return how many steps were planned for the first loop of the earlier run that trained these weights.
+
+        Returns None if that run's events aren't found.
+        """
         run_folder = self._member.run_folder
         weights = (weight for model in models for weight in model.parameters())
         if run_folder is None or any(is_sharded(weight) or weight.is_meta for weight in weights):
@@ -225,9 +247,10 @@ class Runtime:
         return planned_steps(run_folder, kept.start_digest().total)
 
     def own_folder(self, folder: str | os.PathLike[str], file_pattern: str = "", *, has_shards: bool = False) -> None:
-        """Try it before the first step, and keep other jobs from writing checkpoints there.
+        """Claim a folder for this job's checkpoints, so that no other job writes its own there.
 
-        `has_shards`: of several workers, so that no checkpoint is complete unless they share the folder.
+        The folder is tested before the first step. With `has_shards`, several workers write there, so that no
+        checkpoint is complete unless they share the folder.
         """
         with suppress(ElasWaveError, OSError):  # if it can't be used, the framework says so
             path = folders.parse_path(folder).absolute()
@@ -235,21 +258,21 @@ class Runtime:
             self._member.folder_trial.add(Place(path, "the folder of checkpoints", has_shards, marks=records))
 
     def confirm_owner(self) -> None:
-        """Call this before a checkpoint is published or deleted: it raises if another job has taken a folder."""
+        """Raise an error if another job has taken a folder. Call this before publishing or deleting a checkpoint."""
         self._member.ownership.confirm()
 
     def advise(self, how_to_resume: str) -> None:
-        """What the user is told if the job fails."""
+        """Set the advice on how to resume that the user gets if the job fails."""
         self._member.checkpoints.script_advice = how_to_resume
 
     @property
     def run_name(self) -> str:
-        """The same on all workers, and another one in each run."""
+        """A name that is unique to this run, and the same on all workers."""
         return self._member.checkpoints.run
 
     @property
     def saved_step(self) -> int:
-        """Of the framework's newest complete checkpoint."""
+        """The step of the framework's newest complete checkpoint."""
         return self._member.checkpoints.of_script.saved_step
 
     @saved_step.setter
@@ -260,7 +283,7 @@ class Runtime:
 
     @property
     def once(self) -> Once:
-        """Keeps answers that can't be reproduced, for whoever computes their batch again."""
+        """The store for answers that can't be reproduced, which keeps them for whoever computes a batch again."""
         return self._loop.once
 
     @property
@@ -268,12 +291,15 @@ class Runtime:
         return self._member.recorder
 
     def deal_out(self, items: Sequence[Any]) -> list[Any]:
-        """This worker's share among those that are there; at least one item, if there is any."""
+        """Return this worker's share of the items among the present workers; at least one, if there is any."""
         member = self._member
         return list(items[member.index % len(items) :: member.size] if items and member.size else items)
 
     def note_waiting(self, is_waiting: bool) -> None:
-        """Tell the node, again and again, that this worker doesn't hang; see `longest_wait_s`."""
+        """Tell the node that this worker waits for a server and doesn't hang, or that the wait is over.
+
+        Call this again and again during the wait; see `longest_wait_s`.
+        """
         if is_waiting:
             self._member.liveness.note_loading(self.job.step)
         else:
@@ -282,19 +308,20 @@ class Runtime:
 
 
 def longest_wait_s(job: Job | None) -> float:
-    """For a server: the other workers wait a little longer for this one."""
+    """Return how long a worker may wait for a server. The other workers wait a little longer for this one."""
     settings = Elasticity() if job is None else job.member.config.elasticity
     return UNKNOWN_SHARE * settings.collective_timeout_s
 
 
 class ShardedRuntime(Runtime):
-    """Of a job whose model is sharded, so that all workers take part in a checkpoint."""
+    """The `Runtime` of a job whose model is sharded, so that all workers take part in a checkpoint."""
 
     @classmethod
     def join(cls, framework: str, **config: Any) -> Self:
-        """For a framework that shards by itself. Keep all that a step changes, as a new worker replays nothing.
+        """Join a job for a framework that shards its model by itself.
 
-        Its loop must bear that the step before an interrupted one is offered again, too; see `step_is_logged`.
+        The adapter must keep all that a step changes, as a new worker replays nothing. Its loop must tolerate that the
+        step before an interrupted one is offered again, too; see `step_is_logged`.
         """
         marks.note_elastic()
         runtime = cls(join(Config(elasticity=Elasticity(script_state=ScriptState.EXPLICIT), **config)))
@@ -308,45 +335,54 @@ class ShardedRuntime(Runtime):
         return cast("ShardedEngine", self._loop.engine)
 
     def for_shapes(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap a function that gathers, and of whose result only the shapes are used before the first step."""
+        """Wrap a function that gathers, so that it may run before the first step; only its shapes are valid then."""
         return self._engine.for_shapes(function)
 
     def allow_syncs_within_batch(self, module: Any) -> None:
-        """For a module that has several backward passes in a batch, as the head of a chunked loss."""
+        """Let `set_requires_gradient_sync` take effect for a module that has several backward passes in a batch.
+
+        The head of a chunked loss is such a module.
+        """
         self._engine.syncs_within_batch.add(module)
 
     def scale_injected_gradients(self, set_factor: Callable[[float], None]) -> None:
-        """For a loss that injects its own gradient: before a backward pass, it gets the factor of the other losses."""
+        """Call `set_factor` before each backward pass, with the factor by which the losses are scaled.
+
+        This is for a loss that injects its own gradient.
+        """
         self._engine.mixed_gradients.tell_factor = set_factor
 
     def on_stop(self, save: Callable[[], str]) -> None:
-        """As `Job.on_stop`, but all workers call `save`, and the job writes no checkpoint of its own."""
+        """Let all workers call `save` when the job stops; the job then writes no checkpoint of its own.
+
+        This is the collective form of `Job.on_stop`.
+        """
         self._engine.save_together = save
 
     def write_together(self, write: Callable[[], None]) -> None:
-        """All workers write a checkpoint. `write` calls `confirm_workers` before it publishes that."""
+        """Write a checkpoint on all workers. `write` must call `confirm_workers` before it publishes the files."""
         self._engine.whole_tensors.write_checkpoint(write)
 
     def confirm_workers(self) -> None:
-        """Raises if a worker has failed, after which barriers let all pass."""
+        """Raise PeerLost if a worker has failed. A barrier doesn't tell, as it lets all pass after a failure."""
         if not self._engine.is_live:
             raise PeerLost(self._member.newest_epoch())
 
     def note_last_step(self) -> None:
-        """The framework will stop after the present step, so that one waits for its snapshot."""
+        """Say that the framework will stop after the present step, so that this step waits for its snapshot."""
         self._engine.ahead.must_wait = True
 
     def wait_for_saves(self) -> None:
-        """Shards are written in the background."""
+        """Wait until the shards that are being saved in the background are written."""
         self._loop.saver.wait()
 
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
-        """Call `save` if a failure has interrupted such a write. A new worker doesn't replay this."""
+        """Call `save` if a failure has interrupted a background save. A new worker doesn't replay this."""
         if self._member.checkpoints.of_script.due_step == step.number and not self.is_catching_up:
             self._loop.status.is_silent = False
             with self._loop.replay.unrecorded():
                 save()
 
     def gather_at_stop(self, value: Any) -> list[Any]:
-        """A JSON value of each worker."""
+        """Gather a JSON value from each worker while the job stops."""
         return self._loop.workers.gather("stops", value)

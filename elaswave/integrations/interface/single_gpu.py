@@ -1,4 +1,4 @@
-"""A framework that sees no launcher takes the first GPU, or all. So its worker is shown only its own."""
+"""Restricts a worker to its own GPU, as a framework that sees no launcher takes the first GPU, or all."""
 
 import os
 from typing import Any
@@ -17,7 +17,10 @@ SPREADING_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")  # values 
 
 
 def hide_other_gpus() -> int | None:
-    """Returns the index of this worker's GPU if the others stay visible, as the driver has started before."""
+    """Hide all GPUs but this worker's own.
+
+    Returns the index of its GPU if the others stay visible, as the driver has started before; otherwise None.
+    """
     if gpu_claim.candidates and gpu_gate.install():
         gpu_claim.make_exclusive(int(given_local_rank() or 0), wait_for_local_rank)
         index = gpu_claim.index if len(gpu_claim.seen) > 1 else None
@@ -29,7 +32,10 @@ def hide_other_gpus() -> int | None:
 
 
 def on_own_gpu(device_map: Any) -> Any:
-    """A `device_map` that names one GPU, mostly by the rank, means this worker's. None may take those of others."""
+    """Return a `device_map` that uses this worker's GPU, as no map may take those of other workers.
+
+    A map that names one GPU, mostly by the rank, means this worker's.
+    """
     if not gpu_claim.is_exclusive:
         return device_map
     index = gpu_claim.index or 0
@@ -43,7 +49,10 @@ def on_own_gpu(device_map: Any) -> Any:
 
 
 def _hide_by_index() -> int | None:
-    """Without NVIDIA's driver, or without elaswave's own agent."""
+    """Hide the other GPUs by the local rank, where NVIDIA's driver or elaswave's own agent is missing.
+
+    Returns what `hide_other_gpus` returns.
+    """
     count = torch.cuda.device_count()
     if count and arrival.is_spare() and LOCAL_RANK not in os.environ:
         wait_for_local_rank()  # a framework moves the model to a GPU, and that is in use until then

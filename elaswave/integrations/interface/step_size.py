@@ -1,6 +1,7 @@
-"""The size of a step in a run that an earlier release has begun, and whose framework has saved it.
+"""Keeps the step size of a run that an earlier release has begun, and that resumes from a framework's checkpoint.
 
-That told scripts a world size of 1. One that divides a batch by it now asks for smaller steps than its run has had.
+That release told scripts a world size of 1. A script that divides its batch by the world size therefore asks for
+smaller steps than its run has had.
 """
 
 import math
@@ -26,7 +27,7 @@ PREMISE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopLimits:
-    """What a script has told its framework; by default, a loop is one whole epoch."""
+    """The limits on batches, epochs and steps that a script has given its framework; by default, one whole epoch."""
 
     of_epoch: int | float = 1.0  # a number or a share, as Lightning's `limit_train_batches`
     epochs: int = 1
@@ -38,11 +39,12 @@ WHOLE_EPOCH = LoopLimits()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredRun:
-    """What a run has stored that depends on the batches in an epoch.
+    """The stored facts about a run that depend on the number of batches in an epoch.
 
     Attributes:
-        position: its steps count from the first epoch. It has `ends_epoch` if the framework has noted that.
-        planned_steps: of its first loop, by its events.
+        position: the run's position in the data, whose steps count from the first epoch. It has the key `ends_epoch`
+            if the framework has noted that.
+        planned_steps: the steps planned for the run's first loop, according to its events.
     """
 
     position: Mapping[str, Any]
@@ -56,11 +58,15 @@ class StoredRun:
         return self.workers * self.accumulation
 
     def fits(self, batches: int, *, drop_last: bool) -> bool:
-        """Whether its loader may have had so many. Some releases have dropped an incomplete round."""
+        """Return whether the run's loader may have had this many batches.
+
+        Some releases have dropped an incomplete round.
+        """
         counts = (batches, batches - batches % self.workers) if drop_last else (batches,)
         return any(self._fits_epoch(self._limited(count)) for count in counts)
 
     def _limited(self, batches: int) -> int:
+        """Return how many of a loader's batches an epoch had under the run's limit."""
         counted_steps = corrections.revision_of(self.position) < corrections.DATA
         unit = self.per_step if counted_steps else self.workers
         limit = self.limits.of_epoch
@@ -68,6 +74,7 @@ class StoredRun:
         return min(batches, units * unit)
 
     def _fits_epoch(self, batches: int) -> bool:
+        """Return whether the run's position and planned steps agree with epochs of this many batches."""
         steps_in_epoch = math.ceil(batches / self.per_step)
         if self.planned_steps not in (None, min(self.limits.steps, self.limits.epochs * steps_in_epoch)):
             return False
@@ -80,7 +87,7 @@ class StoredRun:
 
 
 def possible_sizes(loader: DataLoader, run: StoredRun, world_size: int) -> list[int]:
-    """The batch sizes that agree with a run; the script's own first, then the likeliest."""
+    """Return the batch sizes that agree with a stored run; the script's own first, then the likeliest."""
     if (asked := batch_size_of(loader)) is None:
         return []
     sizes = [*dict.fromkeys([asked, *undivided(asked, world_size)])]
@@ -94,7 +101,7 @@ def possible_sizes(loader: DataLoader, run: StoredRun, world_size: int) -> list[
 
 
 def doubt_about(sizes: Sequence[int], asked: int | None) -> str:
-    """For the user; empty if just one size is possible."""
+    """Return a warning for the user that the run's batch size is uncertain; empty if just one size is possible."""
     if len(sizes) == 1:
         return ""
     if not sizes or asked in sizes:
@@ -103,12 +110,15 @@ def doubt_about(sizes: Sequence[int], asked: int | None) -> str:
 
 
 class StepSize:
-    """Of a run of Accelerate, Lightning or Fabric, whose checkpoints name the accumulation but no batch size.
+    """The batch size and accumulation of a run of Accelerate, Lightning or Fabric.
+
+    Their checkpoints name the accumulation, but no batch size.
 
     Attributes:
-        accumulation: with which the run goes on.
-        kept: for its next checkpoints, under `KEY`; None if the script gets what it asks for.
-        changes: for the line on resume.
+        accumulation: the accumulation with which the run goes on.
+        kept: the batch size and accumulation to store under `KEY` in later checkpoints; None if the script gets what
+            it asks for.
+        changes: notices for the line that is logged on resume.
     """
 
     def __init__(self, accumulation: int) -> None:
@@ -122,7 +132,10 @@ class StepSize:
     def resume(
         self, position: Any, kept: list[Any] | None, *, workers: int, accumulation: int, workers_now: int
     ) -> None:
-        """The other arguments than `workers_now` are the checkpoint's; see `StoredRun.position`."""
+        """Adopt the step size of a checkpoint, unless the user has chosen another.
+
+        All arguments but `workers_now` are the checkpoint's; see `StoredRun.position`.
+        """
         if corrections.saw_one_process(position, workers_now):
             self._older_run = StoredRun(position=position, workers=workers, accumulation=accumulation)
         self._workers_now = workers_now
@@ -134,13 +147,14 @@ class StepSize:
     def loader_for(
         self, loader: DataLoader, find_planned_steps: Callable[[], int | None], limits: LoopLimits = WHOLE_EPOCH
     ) -> DataLoader:
-        """The training loader, with the batch size of the run."""
+        """Return the training loader with the batch size of the run."""
         if (run := self._older_run) is not None:
             self._older_run = None
             self._derive(loader, replace(run, limits=limits), find_planned_steps)
         return with_batch_size(loader, self.kept[0] if self.kept else None)
 
     def _derive(self, loader: DataLoader, run: StoredRun, find_planned_steps: Callable[[], int | None]) -> None:
+        """Infer the batch size of an older run, keep it if the script asks for another, and warn if in doubt."""
         asked = batch_size_of(loader)
         with world.alone():
             sizes = possible_sizes(loader, run, self._workers_now)

@@ -60,23 +60,30 @@ FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 
 
 class ImitatedRank(NamedTuple):
-    """`gather` is given the name of a collective and this rank's value, and returns the values of all ranks."""
+    """A rank that this worker acts as, and the function that serves its collectives.
+
+    `gather` is given the name of a collective and this rank's value, and returns the values of all ranks.
+    """
 
     rank: int
     gather: Callable[[str, Any], list[Any]]
 
 
 class Place(Enum):
+    """The kinds of place that a script can be at: code that sees a single process, a batch, or outside of batches."""
+
     ALONE = auto()
     BATCH = auto()
     OUTSIDE = auto()
 
 
 class World:
-    """Attributes:
-    resumed_size: that of the run which a training continues, if its checkpoint names one.
-    has_shares: the ranks have divided an evaluation since the last batch of a training.
-    has_told_mode: a Trainer's arguments have answered that it is distributed.
+    """The world size, rank and collectives that a script sees.
+
+    Attributes:
+        resumed_size: the world size of the run that a training continues, if its checkpoint names one.
+        has_shares: whether the ranks have divided an evaluation since the last batch of a training.
+        has_told_mode: whether a Trainer's arguments have answered that its `parallel_mode` is distributed.
     """
 
     def __init__(self, role: Role) -> None:
@@ -102,7 +109,10 @@ class World:
 
     @contextmanager
     def alone(self) -> Iterator[None]:
-        """For code of a framework that would otherwise divide work which the job divides itself."""
+        """Show this thread a world of one process in this context.
+
+        This is for code of a framework that would otherwise divide work which the job divides itself.
+        """
         before = getattr(self._thread, "is_alone", False)
         self._thread.is_alone = True
         try:
@@ -122,7 +132,7 @@ class World:
 
     @contextmanager
     def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
-        """This worker computes a rank's batch of a framework's evaluation, also within `alone`."""
+        """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
         before = self._imitated, getattr(self._thread, "is_alone", False)
         self._imitated = imitated
         self._thread.is_alone = False
@@ -133,7 +143,10 @@ class World:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        """The script has data that the ranks would have divided. It may reduce its results later."""
+        """Show a world of one process in this context, where the script has data that ranks would have divided.
+
+        The script may reduce its results later, so whether it has gathered them here is noted.
+        """
         mark = object()
         self._evaluations.add(mark)
         self.has_shares = False
@@ -147,7 +160,10 @@ class World:
                 self._follows_imitation = True
 
     def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
-        """Each in the context of `evaluating`: a script may keep its iterator, and train before the next."""
+        """Yield each batch within its own context of `evaluating`.
+
+        One context for all would not do: a script may keep its iterator, and train before the next batch.
+        """
         has_gathered = False
         for batch in _loaded_within(self.alone, batches):
             with self.evaluating():
@@ -156,12 +172,15 @@ class World:
                 has_gathered = self._has_gathered
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
-        """Its code sees this rank and the world size, also in the processes of a loader."""
+        """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
         reader = ImitatedRank(rank, lambda _, value: [value] * self.job_size)
         return _loaded_within(partial(self.as_rank, reader), stream)
 
     def divides_work(self) -> bool:
-        """Whether each rank is to do its own part of what follows, outside of batches. If so, all are needed for it."""
+        """Return whether each rank is to do its own part of what follows, outside of batches.
+
+        If so, this notes that all ranks are needed for that work.
+        """
         loop = self._loop
         if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE:
             return False
@@ -169,7 +188,7 @@ class World:
         return True
 
     def begin_share(self) -> None:
-        """Each rank goes through its own part of an evaluation."""
+        """Note that each rank begins its own share of an evaluation."""
         self.begin_batch()
         self.has_shares = True
         if self._loop is None and (stay := self.stay) is not None:
@@ -179,7 +198,10 @@ class World:
 
     @contextmanager
     def in_share(self) -> Iterator[None]:
-        """The script loops over its share. A smaller job sees all batches there, and needs no other rank's value."""
+        """Note that the script loops over its share of an evaluation in this context.
+
+        A smaller job sees all batches there, and needs no other rank's value.
+        """
         self._is_in_share = True
         try:
             yield
@@ -187,7 +209,10 @@ class World:
             self._is_in_share = False
 
     def begin_batch(self) -> None:
-        """Of a training. An iterator over an evaluation's batches may have been left open."""
+        """Note that a training batch begins, and forget earlier evaluations.
+
+        An iterator over an evaluation's batches may have been left open.
+        """
         self.has_shares = False
         self._is_in_share = False
         self._evaluations.clear()
@@ -204,18 +229,21 @@ class World:
 
     @property
     def job_in_training(self) -> Job | None:
-        """From its first loop on. That of a sharded model lasts as long as the script."""
+        """The job from its first loop to the end of its training, or else None.
+
+        The job of a sharded model lasts as long as the script.
+        """
         return None if self._loop is None else self._role.job
 
     @property
     def stay(self) -> Stay | None:
-        """After a training, also if the script has joined the next one."""
+        """This worker's membership after a training, also if the script has joined the next one; None before."""
         job = self._role.job
         return current_stay() if job is None else job.member.stay
 
     @property
     def are_all_after_training(self) -> bool:
-        """Whether the workers of all ranks have ended one together, and no further one has begun."""
+        """Whether the workers of all ranks have ended a training together, and no further one has begun."""
         stay = current_stay()
         return stay is not None and stay.has_state and len(stay.worker_ids) == self.job_size
 
@@ -226,12 +254,13 @@ class World:
 
     @property
     def _is_with_others(self) -> bool:
+        """Whether all workers come to this place: in the main thread, outside of batches, and not acting alone."""
         is_main_thread = threading.current_thread() is threading.main_thread()
         return is_main_thread and not main_tasks.is_alone and self.place is Place.OUTSIDE
 
     @property
     def is_in_child(self) -> bool:
-        """Such as the process of a loader, unless that was started to load a rank's stream."""
+        """Whether this is a worker's child process, such as a loader's, unless it loads a rank's stream."""
         if self._imitated is not None:
             return False
         return not is_worker() if hidden_variables else os.getpid() != self._pid
@@ -262,7 +291,7 @@ class World:
 
     @property
     def has_other_ranks(self) -> bool:
-        """Whether they have values that this worker lacks."""
+        """Whether other ranks have values that this worker lacks."""
         return self.place is not Place.ALONE and not self._has_all_batches
 
     # -- size and rank -----------------------------------------------------------------------------------------
@@ -276,7 +305,11 @@ class World:
         return 1 if self.place is Place.ALONE else self.job_size
 
     def claim_rank(self) -> int:
-        """Scripts save on rank 0. So if one asks, that is the main worker, and its successor if it fails."""
+        """Return the rank for a caller that may save on rank 0.
+
+        If the script asks outside of batches, rank 0 is the main worker, and its successor if it fails. So other
+        workers may wait here; see `Role.claim_main_task`.
+        """
         if self.place is not Place.OUTSIDE or not successor.is_script_asking():
             return self.rank
         self._knows_rank = True
@@ -287,7 +320,7 @@ class World:
 
     @property
     def rank(self) -> int:
-        """As far as this worker knows."""
+        """This worker's rank at the present place in the script, as far as it knows without waiting."""
         place = self.place
         if place is Place.OUTSIDE:
             return self._own_rank(is_main=self._role.is_main())
@@ -302,11 +335,11 @@ class World:
 
     @property
     def imitated_rank(self) -> int:
-        """That whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
+        """The rank whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
         return 0 if self._imitated is None else self._imitated.rank
 
     def _membership(self) -> tuple[View, str, str] | None:
-        """The view, this worker's id and the main one's; None before this worker has trained."""
+        """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
         if (loop := self._loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.status.main_id
         if (stay := self.stay) is not None and stay.has_state:
@@ -315,7 +348,10 @@ class World:
         return None
 
     def _own_rank(self, *, is_main: bool) -> int:
-        """A replacement of rank 0 swaps with the main worker."""
+        """Return this worker's rank outside of batches, where the main worker is rank 0.
+
+        A replacement of rank 0 swaps ranks with the main worker.
+        """
         if is_main:
             return 0
         if (loop := self._loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
@@ -332,7 +368,7 @@ class World:
         return self.size if arrival.has_one_node() else min(self.size, int(hidden_variables["LOCAL_WORLD_SIZE"]))
 
     def claim_local_rank(self) -> int:
-        """Each node has a worker with 0: the main one, or else its first."""
+        """Return the local rank. On each node, 0 is the main worker, or else the node's first worker."""
         if self.place is not Place.OUTSIDE:
             return self.rank % self.node_size
         is_main = self._role.claim_main_task() if successor.is_script_asking() else self._role.is_main()
@@ -352,17 +388,17 @@ class World:
         return worker_ids[:1] == [own_id] and main_id not in worker_ids
 
     def claim_local_task(self) -> bool:
-        """Whether this worker is to do what follows for its node."""
+        """Return whether this worker is to do what follows for its node; see `Role.claim_main_task`."""
         return self._role.claim_main_task() or self.leads_other_node
 
     def ranks_present(self, name: str) -> list[int]:
-        """A collective."""
+        """Return the ranks that have a worker. This is a collective."""
         return sorted(self._exchange(name, self.rank, None, None) or range(self.size))
 
     # -- collectives -------------------------------------------------------------------------------------------
 
     def gather(self, name: str, value: Any) -> list[Any]:
-        """The values of all ranks; only this worker's if it has all the data."""
+        """Return the values of all ranks; only this worker's value if it has all the data."""
         return self._collect(name, value, source=None)
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
@@ -377,7 +413,10 @@ class World:
         return values[source % len(values)]
 
     def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
-        """Where `can_meet_outside`: the lists of the workers that are there. One that can't be sent arrives empty."""
+        """Exchange a list with the present workers, and return the lists by rank.
+
+        Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
+        """
         if (stay := self.stay) is not None:
             return exchange.offer_after_training(stay, call, rank, parts)
         return self._before.offer(call, parts, self._role.job)
@@ -429,7 +468,7 @@ class World:
         return self._meets_real_ranks()
 
     def _wait_for_workers(self) -> None:
-        """Wait for all that have not failed, in or after a training, if they all come to this place."""
+        """Wait for all workers that have not failed, in or after a training, if they all come to this place."""
         if not self._is_with_others:
             return
         if (loop := self._loop) is not None:
@@ -438,7 +477,10 @@ class World:
             main_tasks.meetings(stay).barrier()
 
     def _meets_real_ranks(self) -> bool:
-        """A barrier outside of batches waits for all ranks, and so for a replacement that ends a failed one's work."""
+        """Wait for all ranks if they are real and outside of batches, and return whether they have met.
+
+        Such a barrier also waits for a replacement that finishes a failed worker's work.
+        """
         loop = self._loop
         if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE or main_tasks.is_alone:
             return False
@@ -447,10 +489,17 @@ class World:
 
     @property
     def has_gathered(self) -> bool:
-        """In the present evaluation. A script must do that on every worker, so all take part in it."""
+        """Whether the script has called a collective in the present evaluation.
+
+        A script must do that on every worker, so all then take part in the evaluation.
+        """
         return self._has_gathered
 
     def _collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
+        """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
+
+        Returns the values of all ranks, or a list of one value if that is all the caller needs.
+        """
         place = self.place
         if place is Place.ALONE:
             self._has_gathered |= not getattr(self._thread, "is_alone", False)
@@ -477,7 +526,10 @@ class World:
         return self._for_all_ranks(call, values or {rank: value})
 
     def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
-        """A batch that leaves no trace, as in a replay, gets its own value for every rank."""
+        """Return the values of all ranks for a collective within a batch.
+
+        A batch that leaves no trace, as in a replay, gets its own value for every rank.
+        """
         loop = self._loop
         assert loop is not None
         if loop.status.is_computing and not loop.is_catching_up:
@@ -521,6 +573,7 @@ class World:
             self.tell(warning)
 
     def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
+        """Gather a value from the batches of all ranks, with gradients if it is a tensor that needs them."""
         if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
             if loop.assignment.partners > 1:
                 reason = "has gradients, which excludes tensor and context parallelism"
@@ -530,6 +583,7 @@ class World:
         return model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+        """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
             raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
         if (loop := self._loop) is not None:
@@ -541,7 +595,7 @@ class World:
         return self._before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return the values of all ranks. Those that are there stand in for the missing ones."""
+        """Return a value for every rank; the values of present ranks stand in for the missing ones."""
         ranks = range(self.size)
         present = [values[rank] for rank in sorted(values)]
         knew_rank = self._knows_rank
@@ -565,7 +619,7 @@ class World:
 
 
 def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches: Iterable[Any]) -> Iterator[Any]:
-    """The code that takes them runs outside of the context."""
+    """Yield batches that are loaded within a context; the code that takes them runs outside of it."""
     with context():
         iterator = iter(batches)
     while True:
@@ -577,14 +631,17 @@ def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches:
 
 
 def with_rows_of(own: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
-    """Another rank's part in the shape of this one's: an epoch's last batch is smaller here, as none is filled."""
+    """Return another rank's `part` with as many rows as `own`, by repeating or cutting rows.
+
+    An epoch's last batch may be smaller here, as no batch is filled up.
+    """
     if part.numel() == own.numel() or not (part.dim() and len(part)) or part.shape[1:] != own.shape[1:]:
         return part
     return part[torch.arange(len(own), device=part.device) % len(part)]
 
 
 def reduction_of(operation: Any) -> str:
-    """The name of a `ReduceOp`, of a function such as `torch.sum`, or of another name, as `REDUCTIONS` has it."""
+    """Return the key in `REDUCTIONS` for a `ReduceOp`, a function such as `torch.sum`, or a name such as "avg"."""
     if isinstance(operation, ReduceOp | ReduceOp.RedOpType):
         operation = next(name for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
     name = str(getattr(operation, "__name__", operation or "sum")).lower()
@@ -592,13 +649,19 @@ def reduction_of(operation: Any) -> str:
 
 
 def is_script_calling() -> bool:
-    """Whether the function that asks was called by the script or a library of it; false if no frame may be read."""
+    """Return whether the calling function was called by the script or its libraries, and not by a framework.
+
+    Returns false if no frame may be read.
+    """
     caller = successor.find_caller(2)
     return caller is not None and not _is_framework(caller)
 
 
 def is_script_reading(name: str) -> bool:
-    """The same for the script's own code only, which may also call through functions of this name."""
+    """Return whether the calling function was called by the script's own code, and not by any library.
+
+    The script may also call through functions with this `name`. Returns false if no frame may be read.
+    """
     caller = successor.find_caller(2, lambda frame: frame.f_code.co_name == name)
     if caller is None or successor.package_of(caller) in (*successor.FRAMEWORKS, "peft"):
         return False
@@ -606,7 +669,7 @@ def is_script_reading(name: str) -> bool:
 
 
 def calling_package() -> str | None:
-    """Whose code has called the function that asks; None if no frame may be read."""
+    """Return the package whose code has called the calling function; None if no frame may be read."""
     caller = successor.find_caller(2)
     return None if caller is None else successor.package_of(caller)
 
@@ -616,7 +679,7 @@ def _is_framework(frame: FrameType) -> bool:
 
 
 def calling_frame() -> FrameType | None:
-    """Where the script has called its framework; None if no frame may be read."""
+    """Return the frame in which the script has called its framework; None if no frame may be read."""
     caller = successor.find_caller(1, _is_relay)
     return None if caller is None or _is_relay(caller) else caller
 
@@ -642,4 +705,4 @@ def _detached(leaf: Any) -> Any:
 
 
 def _barrier() -> None:
-    """Its name tells the user where a worker waits."""
+    """Do nothing. This function's name tells the user where a worker waits."""

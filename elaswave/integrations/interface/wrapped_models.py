@@ -43,7 +43,10 @@ _wrapped = WeakSet[nn.Module]()
 
 
 class _ModuleOfWrapper:
-    """Stands in a model's class. Copies and pickles of the model are not prepared, and so don't get it."""
+    """The descriptor in a model's class that answers `model.module` for prepared models.
+
+    Copies and pickles of the model are not prepared, and so lack the attribute.
+    """
 
     def __get__(self, model: Any, _: type | None = None) -> Any:
         if model is None:
@@ -65,7 +68,7 @@ class _ModuleOfWrapper:
 def offer_module(model: nn.Module, *, replaces_model: bool = True) -> None:
     """Let `model.module` be the model, unless it has a submodule of that name.
 
-    `replaces_model`: the script would get the wrapper in place of its model, and so may mean either by that name.
+    With `replaces_model`, the script would get the wrapper in place of its model, so that name may mean either.
     """
     WRAPPED_MODELS.check()
     is_trained = any(parameter.requires_grad for parameter in model.parameters())
@@ -77,7 +80,7 @@ def offer_module(model: nn.Module, *, replaces_model: bool = True) -> None:
 
 
 def _is_forwarding(frame: FrameType) -> bool:
-    """A compiled model passes on the names that it doesn't know."""
+    """Return whether a frame is a `__getattr__`, by which a compiled model passes on names that it doesn't know."""
     return frame.f_code.co_name == "__getattr__"
 
 

@@ -1,7 +1,7 @@
 """Rank 0's weights for an evaluation before the first training, where DDP would have broadcast them already.
 
-Workers have no links yet, and the main one may evaluate alone. So it leaves in the run folder what differs elsewhere,
-and waits for nobody longer than it would take to write all. Later workers find the same file.
+The workers aren't connected yet, and the main worker may evaluate alone. So it writes the tensors that differ between
+ranks to the run folder, and waits for nobody longer than it would take to write all. Later workers find the same file.
 """
 
 import json
@@ -24,7 +24,10 @@ WEIGHTS_FILE = "weights.pt"
 
 
 def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int, ranks: int) -> None:
-    """`number`: of the module, among those that the script has prepared; or another name that all workers give it."""
+    """Give a module rank 0's parameters and buffers, through a file in the run folder.
+
+    `number` is the module's index among those that the script has prepared, or another name that all workers give it.
+    """
     run = arrival.first_folder()
     assert run is not None
     folder = run / exchange.FOLDER / f"model-{number}"
@@ -46,7 +49,7 @@ def digest_of(module: torch.nn.Module) -> int:
 
 
 def _tensors_of(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Those that have all their numbers in one piece."""
+    """Return a module's parameters and buffers by name, without lazy, sparse and meta tensors."""
     named = (*module.named_parameters(), *module.named_buffers())
     made = {name: tensor.detach() for name, tensor in named if not torch.nn.parameter.is_lazy(tensor)}
     return {name: tensor for name, tensor in made.items() if tensor.layout is torch.strided and not tensor.is_meta}
@@ -57,7 +60,7 @@ def _digest_of(tensor: torch.Tensor) -> int:
 
 
 def _differing(tensors: Mapping[str, torch.Tensor], digest_files: Sequence[Path]) -> list[str]:
-    """All names, if a rank is late."""
+    """Return the names of the tensors whose digests differ between the ranks; all names if a rank is late."""
     deadline = Deadline(sum(tensor.nbytes for tensor in tensors.values()) / WRITTEN_BYTES_PER_S)
     while not all(path.exists() for path in digest_files):
         if deadline.passed():

@@ -33,26 +33,30 @@ UNSENDABLE = (
 )
 
 BeforeWork = Callable[[], AbstractContextManager[None]]
-"""Returns a context for collectives that precede a batch's work."""
+"""A function that returns the context for collectives that precede a batch's work, whose results aren't guessed."""
 
 
 class Round(Protocol):
+    """The work of one round of an evaluation, which a worker can do for any rank."""
+
     def compute(self, rank: int, before_work: BeforeWork) -> Any:
-        """The result of a rank's batch. This may be called again."""
+        """Compute a rank's batch, and return its result. This may be called again for the same rank."""
 
     def mark(self) -> Callable[[], None]:
-        """Returns what undoes the side effects of later calls of `compute`."""
+        """Return a function that undoes the side effects of later calls of `compute`."""
 
 
 class Rounds:
-    """Those of one evaluation.
+    """The rounds of one evaluation, computed one after another for all ranks.
 
     Args:
-        job: whose workers share them; with None, this worker computes all, unless they are `shared_outside`.
-        as_sent: what all ranks get in place of a value that one has given to a collective.
+        job: the job whose workers share the rounds. With None, this worker computes all ranks, except within
+            `shared_outside`.
+        as_sent: converts a value that a rank gives to a collective into the value that all ranks get.
 
     Attributes:
-        ranks: that get different batches; a model-parallel group counts as one, but in collectives and results.
+        ranks: the number of ranks that get different batches. A model-parallel group counts as one here, but not in
+            collectives and results.
     """
 
     def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
@@ -73,7 +77,7 @@ class Rounds:
 
     @contextmanager
     def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Iterator[None]:
-        """Around the rounds of an evaluation before or after a training; see `OutsideRanks.meet`."""
+        """Let the workers share the rounds in this context, before or after a training; see `OutsideRanks.meet`."""
         if self._loop is None:
             self._seed = self._outside.meet(self._seed, data, model)
         yield
@@ -83,24 +87,30 @@ class Rounds:
 
     @property
     def seed(self) -> int:
-        """Outside of a training it is drawn, so it tells whether the generators of two workers are alike."""
+        """The seed of this evaluation.
+
+        Outside of a training it is drawn at random, so it tells whether the generators of two workers are alike.
+        """
         return self._seed
 
     @property
     def own_rank(self) -> int:
-        """The side effects of its batches stay."""
+        """This worker's own rank. Only the side effects of that rank's batches are kept."""
         return (self._outside.rank if self._loop is None else self._loop.assignment.turn) % self.ranks
 
     @property
     def own_ranks(self) -> Sequence[int]:
-        """Those that this worker computes, unless another one fails."""
+        """The ranks whose batches this worker computes, unless another worker fails."""
         if self._loop is None:
             return [self.own_rank] if self._outside.are_real else range(self.ranks)
         return range(self.own_rank, self.ranks, len(self._loop.workers.ids) // self._partners)
 
     @contextmanager
     def loading(self, loader: DataLoader, ranks: Callable[[], Sequence[int]]) -> Iterator[Callable[[int], Any]]:
-        """Yields what returns a batch by its number, with the same draws on every worker; `ranks` are loaded ahead."""
+        """Yield a function that loads a batch by its number, with the same random draws on every worker.
+
+        The batches of the ranks that `ranks` returns are prefetched.
+        """
 
         def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
             return ((0, number) for number in range(position[1] + 1, len(loader)) if number % self.ranks in ranks())
@@ -116,22 +126,26 @@ class Rounds:
 
     @property
     def may_be_abandoned(self) -> bool:
+        """Whether a failure would abandon the step with this evaluation, as it does with a sharded model."""
         return self._loop is not None and not self._loop.engine.computes_alone
 
     @property
     def has_guessed(self) -> bool:
-        """Whether the batch that is being computed may have got a wrong answer, and so may not count."""
+        """Whether the present batch may have got a guess from a collective, and so may not count."""
         return self._present is not None and bool(self._present.calls)
 
     def note_progress(self) -> None:
-        """Within a long batch, so that the workers that wait for this one don't take it for hung."""
+        """Report progress within a long batch, so that the workers that wait for this one don't take it for hung."""
         if self._loop is not None:
             member = self._loop.member
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)
             member.mesh.announce_progress()
 
     def compute_next(self, work: Round) -> list[Any] | None:
-        """The results of all ranks; None if a worker of a sharded model has failed, and the step is abandoned."""
+        """Compute the next round, and return the results of all ranks.
+
+        Returns None if a worker of a sharded model has failed, and the step is abandoned.
+        """
         self._number += 1
         self._outside.find_main()  # first, as a successor gets other values there
         undo = work.mark()
@@ -150,9 +164,11 @@ class Rounds:
             self._outside.find_main()
 
     def _in_world(self, rank: int) -> int:
+        """Return the rank that the script sees while this worker computes the batch of a data-parallel rank."""
         return rank if self._loop is None else model_parallel.rank_for(self._loop, rank)
 
     def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
+        """Compute a rank's batch with known or guessed results of collectives. Undo it unless the rank is own."""
         attempt = self._present = Attempt(self._in_world(rank), self._world_size, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):
@@ -162,6 +178,7 @@ class Rounds:
 
     @contextmanager
     def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
+        """Act as a rank in this context: with its random seed, and with `gather` serving its collectives."""
         position = self._seed, EVALUATION, self._number, rank
         imitated = ImitatedRank(self._in_world(rank), lambda name, value: gather(name, self._as_sent(value)))
         place = world.as_rank(imitated) if self._world_size > 1 else world.alone()
@@ -175,7 +192,10 @@ class Rounds:
                 yield
 
     def _pass_outside(self, work: Round, knowledge: Knowledge) -> list[Report]:
-        """Empty if the workers have given up within it."""
+        """Make one pass over a round outside of a training, and return the reports of all ranks.
+
+        The list is empty if the workers have given up sharing the evaluation during the pass.
+        """
         outside = self._outside
         if not outside.are_real:
             return [self._attempt(work, rank, knowledge) for rank in range(self.ranks)]
@@ -183,7 +203,10 @@ class Rounds:
         return [Report((), True, result) for result in outside.exchange("the end of a round", report.result) or ()]
 
     def _shared_pass(self, loop: Loop, work: Round, knowledge: Knowledge) -> list[Report]:
-        """Empty if a failure has left some ranks with exchanged values, and others without."""
+        """Make one pass over a round together with the job's workers, and return the reports of all ranks.
+
+        The list is empty if a failure has left some ranks with exchanged values, and others without.
+        """
         complete_view = self._view_with_all_ranks(loop)
         shared = share_list(loop, range(self.ranks))
         for rank in shared:
@@ -200,14 +223,20 @@ class Rounds:
         return reports if all(exchanged) or not any(row[0] for row in shared.collected) else []
 
     def _view_with_all_ranks(self, loop: Loop) -> object | None:
-        """That in which all begin the pass: after a recovery, some may have left their batches already."""
+        """Return the view in which all workers begin the pass, or None if a rank has no worker in it.
+
+        The workers agree on it, as after a recovery some may have left their batches already.
+        """
         with suppress(PeerLost):  # the step is abandoned
             view, workers = loop.workers.run_together(lambda: (loop.member.view, len(loop.workers.ids)))
             return view if workers == self._world_size else None
         return None
 
     def _with_others(self, work: Round, rank: int, exchange: Callable[[str, Any], list[Any] | None]) -> Report:
-        """After a failure the batch runs to its end with guesses: it may have swapped weights, or gathered shards."""
+        """Compute a rank's batch, and exchange the values of its collectives with the other workers as they come.
+
+        After a failure the batch runs to its end with guesses, as it may have swapped weights, or gathered shards.
+        """
         attempt = self._present = Attempt(self._in_world(rank), self._world_size, Knowledge())
 
         def gather(name: str, value: Any) -> list[Any]:
@@ -223,7 +252,10 @@ class Rounds:
 
 
 def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
-    """None if a worker has failed, which the job notices after the batch."""
+    """Gather a collective's value from all ranks; None if a worker has failed.
+
+    The job notices that failure after the batch.
+    """
     if not states.is_storable(value):
         raise NotElastic("a collective", name, *UNSENDABLE)
     if not loop.status.step_is_abandoned:

@@ -31,9 +31,11 @@ _evaluations = Counter[int]()  # by the training that follows
 
 
 class OutsideRanks:
-    """Attributes:
-    rank: this worker's own.
-    are_real: each has a worker, and computes only its own batches.
+    """The ranks of an evaluation before or after a training, and the exchange of values between them.
+
+    Attributes:
+        rank: this worker's own rank.
+        are_real: whether each rank has a worker, which computes only that rank's batches.
     """
 
     def __init__(self) -> None:
@@ -43,7 +45,10 @@ class OutsideRanks:
         self._has_met = False
 
     def meet(self, seed: int, data: Any, model: torch.nn.Module | None) -> int:
-        """Returns the seed of rank 0. All must have the same `data`, a small value, and get the same `model`.
+        """Agree with the other workers on whether they share the evaluation, and return its seed.
+
+        If they do, that is the seed of rank 0. All must have the same `data`, a small value, and the same weights in
+        `model`; before the first training they get those of rank 0.
 
         A program that imports its adapter may evaluate on one worker only, as its manual has promised.
         """
@@ -68,7 +73,10 @@ class OutsideRanks:
         return of_ranks[0][0]
 
     def _prepare_before_training(self, model: torch.nn.Module | None) -> bool:
-        """Later workers find the files of the first ones, and repeat only their own share."""
+        """Find this worker's rank, adopt rank 0's weights, and return whether the evaluation can be shared.
+
+        Later workers find the files of the initial workers, and repeat only their own share.
+        """
         folder = arrival.first_folder()
         if folder is None or arrival.launched_workers() != world.job_size:
             return False
@@ -84,7 +92,7 @@ class OutsideRanks:
         return True
 
     def exchange(self, call: str, value: Any) -> list[Any] | None:
-        """The values of all ranks; None once the workers have given up.
+        """Exchange a value, and return those of all ranks; None once the workers have given up sharing.
 
         The last value of a failed worker may reach only some. The others say so in the next exchange, to which those
         still come, if only by `leave`.
@@ -103,12 +111,16 @@ class OutsideRanks:
         return None
 
     def leave(self) -> None:
+        """End the shared evaluation, and tell the workers that may still wait in an exchange."""
         if self.are_real:
             self.are_real = False
             world.offer("the end of an evaluation", self.rank, GIVES_UP)
 
     def find_main(self) -> None:
-        """Once all go on alone: if the main worker has failed, the next is rank 0, or a successor gets the state."""
+        """Update this worker's rank after a training, once the workers have given up sharing.
+
+        If the main worker has failed, the next worker becomes rank 0, or a successor gets the state.
+        """
         if self.are_real or not self._point or (stay := world.stay) is None:
             return
         if stay.has_state:
@@ -118,6 +130,9 @@ class OutsideRanks:
         self.rank = world.rank
 
     def unrecorded(self) -> AbstractContextManager[None]:
-        """A replay computes all ranks, so the numbers that one of them has read from its tensors don't fit there."""
+        """Return a context in which the numbers that the script reads from tensors are not recorded for a replay.
+
+        A replay computes all ranks, so the numbers that a single rank has read don't fit there.
+        """
         state = stay.engine_state if self._has_met and (stay := world.stay) is not None else None
         return state.replay.unrecorded() if isinstance(state, BetweenTrainings) else nullcontext()

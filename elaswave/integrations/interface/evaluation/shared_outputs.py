@@ -20,11 +20,11 @@ from elaswave.state import rng
 BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
 FIXED_S = 2e-3  # and its fixed cost
 PLAIN = bool | int | float | str | None
-"""Types of values in a call that are the same for every batch, or else make it another call."""
+"""The types of arguments that count as constants of a call: with another value, it is another call."""
 
 
 def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    """Every part of a batch with its path, from the whole batch down to its tensors."""
+    """Yield every part of a batch with its path, from the whole batch down to its tensors."""
     yield path, value
     if isinstance(value, Mapping | list | tuple):
         for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
@@ -32,33 +32,42 @@ def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, 
 
 
 def _call_of(arguments: Any, batch: Any) -> tuple[list[Any], TreeSpec]:
-    """A call that can be repeated for other batches: paths in place of parts of this one."""
+    """Return a template of a call's arguments that fits other batches, with paths in place of this batch's parts.
+
+    Raises LookupError if an argument is neither a plain value nor a part of the batch.
+    """
     paths = {id(part): path for path, part in _parts(batch) if not isinstance(part, PLAIN)}
     leaves, spec = tree_flatten(arguments)
     return [leaf if isinstance(leaf, PLAIN) else paths[id(leaf)] for leaf in leaves], spec
 
 
 def _arguments_for(batch: Any, call: tuple[list[Any], TreeSpec]) -> Any:
-    """The arguments of a call for a batch; raises LookupError if it has another structure."""
+    """Return the arguments of a call for a batch. Raises LookupError if the batch has another structure."""
     leaves, spec = call
     return tree_unflatten([reduce(getitem, leaf, batch) if isinstance(leaf, tuple) else leaf for leaf in leaves], spec)
 
 
 def callable_modules(module: torch.nn.Module) -> list[torch.nn.Module]:
-    """A module and those of its parts that its steps may call; metrics are left out, as they count their calls."""
+    """Return a module and those of its children with parameters that its steps may call.
+
+    Metrics are left out, as they count their calls.
+    """
     children = [child for child in module.children() if not hasattr(child, "compute")]
     return [module, *(child for child in children if list(child.parameters()))]
 
 
 def sending_pays(took_s: float, size: int) -> bool:
+    """Return whether sending an output of `size` bytes is estimated to be faster than computing it in `took_s`."""
     return took_s > FIXED_S + size / BYTES_PER_S
 
 
 @dataclass(slots=True)
 class OutputForm:
-    """The first output of a call; `is_cheap_to_send`: sending it takes less time than computing it.
+    """The structure of a call's first output, and whether the workers share such outputs.
 
-    Workers share such outputs if `is_shared`; this is None until they have decided.
+    Attributes:
+        is_cheap_to_send: whether sending the output takes less time than computing it.
+        is_shared: whether the workers share such outputs; None until they have decided.
     """
 
     spec: TreeSpec
@@ -75,7 +84,7 @@ class SharedOutputs:
     the model, then all get each other's outputs. If a call can't be derived from the batch, or outputs take longer to
     send than to compute, every worker computes them itself.
 
-    `all_take_part`: every worker takes part, which is certain once the loop has gathered something.
+    `all_take_part` says whether every worker runs the loop, which is certain once the loop has gathered something.
     """
 
     def __init__(
@@ -104,13 +113,16 @@ class SharedOutputs:
         return not self._peek(1)
 
     def _peek(self, count: int) -> list[Any]:
-        """The next batches, which stay here until `iterate` yields them."""
+        """Return up to `count` next batches, which stay buffered until `iterate` yields them."""
         self._prefetched.extend(islice(self._source, max(0, count - len(self._prefetched))))
         return list(islice(self._prefetched, count))
 
     @contextmanager
     def for_batch(self, batch: Any) -> Iterator[None]:
-        """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
+        """Share the modules' forward passes in this context, in which the loop processes its latest batch.
+
+        `batch` is that batch on the device.
+        """
         self._batch = batch
         self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}
         # Hooks of a sharded module gather its weights, so they must run with the forward pass that is shared.
@@ -128,7 +140,10 @@ class SharedOutputs:
                     setattr(module, method, forward)
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        """Replaces `forward` of the module with this index; `compute` is its own."""
+        """Return the output of a forward pass, from another worker where possible.
+
+        This replaces `forward` of the module with this index; `compute` is the original method.
+        """
         is_inference = not (self._is_in_forward or torch.is_grad_enabled() or self._modules[index].training)
         loop = loop_of(self._job)
         if not is_inference or loop.is_catching_up or not loop.is_between_batches:
@@ -180,7 +195,7 @@ class SharedOutputs:
     def _shared_output(
         self, call_key: str, form: OutputForm, compute: Callable[..., Any], call: Any
     ) -> list[Any] | None:
-        """The output for the current batch, flattened; None when it has to be computed here."""
+        """Return the flattened output for the current batch; None if this worker has to compute it itself."""
         key = self._batch_number, call_key
         if not self._received.get(key):
             if form.is_shared is None:

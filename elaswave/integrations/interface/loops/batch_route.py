@@ -38,7 +38,7 @@ REMEDY = (
 TAKEN_BY_CALL = "takes its batches by a call such as `next()`"
 _COLLECTS = ("LIST_APPEND", "SET_ADD", "MAP_ADD")  # the last instruction of a comprehension's body
 _HOLDERS = (tuple, partial, MethodWrapperType, itertools._tee_dataobject)  # type: ignore[attr-defined]
-"""Through these an iterator in C refers to its sources."""
+"""The types through which an iterator that is implemented in C refers to its sources."""
 _HOLDERS_DEPTH = 2
 _SOLE_REFERENCES = 3  # the one owner, the list of links, and the argument of `sys.getrefcount`
 
@@ -57,12 +57,14 @@ class Askers:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Links:
-    """The iterators on a route. None is referred to, as that would keep `break` from closing the generators.
+    """The iterators between a loader and the script's loop.
+
+    No reference to them is kept, as that would keep `break` from closing the generators.
 
     Attributes:
-        counts: of each `enumerate`; valid while the loader's generator runs.
-        is_held: the script holds one of them, so it outlives a loop.
-        obstacle: what makes the route unsafe; empty if nothing does.
+        counts: the writable counter of each `enumerate`; valid while the loader's generator runs.
+        is_held: whether the script holds one of the iterators, which then outlives a loop.
+        obstacle: why the route is unsafe, so that the loop can't shrink; empty if it is safe.
     """
 
     ids: frozenset[int]
@@ -73,7 +75,7 @@ class Links:
 
 
 def asking_frames(frame: FrameType) -> list[FrameType]:
-    """From the frame of the loader's generator to that of the function with the loop."""
+    """Return the frames from that of the loader's generator up to that of the function with the loop."""
     frames = [frame]
     while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
         frame = frame.f_back
@@ -96,6 +98,7 @@ def refusal_at(place: str, obstacle: str) -> NotElastic:
 
 
 def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
+    """Return the error that says why these frames would notice a repeated batch; None if they wouldn't."""
     *generators, caller = frames
     if _operation_of(caller) != "FOR_ITER":
         return refusal_at(place_of(caller), TAKEN_BY_CALL)
@@ -117,7 +120,10 @@ def _operation_of(frame: FrameType) -> str:
 
 @lru_cache(maxsize=256)
 def loop_offsets(code: CodeType, offset: int) -> range:
-    """Of the loop whose `FOR_ITER` is at this offset. From Python 3.12 on, its handlers of exceptions lie elsewhere."""
+    """Return the bytecode offsets of the loop whose `FOR_ITER` is at this offset.
+
+    From Python 3.12 on, the loop's exception handlers lie outside of that range.
+    """
     start = offset
     while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":
         start -= 2
@@ -133,14 +139,18 @@ def _is_comprehension(code: CodeType, offset: int) -> bool:
 
 
 def youngest_links(askers: Askers) -> Links | None:
-    """A wrapper is mostly younger than its generator. None if the garbage collector has run since one was made."""
+    """Find the route's iterators among the garbage collector's youngest objects, which is fast.
+
+    A wrapper is mostly younger than its generator. Returns None if the collector has run since one of the generators
+    was created.
+    """
     candidates = live_instances(*_native_iterator_types(), generation=0)
     is_young = sum(map(partial(_is_asking, askers), candidates)) == len(askers.generator_ids)
     return _links_among(candidates, askers) if is_young else None
 
 
 def all_links(askers: Askers) -> Links:
-    """It takes a pass over all objects, and so tens of milliseconds."""
+    """Find the route's iterators by a pass over all objects, which takes tens of milliseconds."""
     _native_iterator_types.cache_clear()  # an extension may have brought further ones
     is_asking = partial(_is_asking, askers)
     candidates = objects_around(GeneratorType, is_asking, _native_iterator_types(), len(askers.generator_ids))
@@ -149,7 +159,7 @@ def all_links(askers: Askers) -> Links:
 
 @lru_cache(maxsize=1)
 def _native_iterator_types() -> frozenset[type]:
-    """Without that of tuples, which doesn't ask the iterators in its tuple."""
+    """Return the iterator types implemented in C, except that of tuples, which doesn't advance its items."""
     return frozenset(filter(is_native_iterator_type, with_subclasses([object]))) - {type(iter(()))}
 
 
@@ -158,7 +168,10 @@ def _is_asking(askers: Askers, thing: Any) -> bool:
 
 
 def _links_among(candidates: list[Any], askers: Askers) -> Links:
-    """Only the links stay in the list, as references are counted."""
+    """Pick the route's iterators from the candidates, and check whether each is safe.
+
+    All other objects are removed from the list, as references are counted.
+    """
     candidates[:] = _route_among(candidates, askers)
     counts = list[ctypes.c_ssize_t]()
     obstacles = list[str]()
@@ -184,7 +197,7 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
 
 
 def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
-    """The asking generators, the innermost first, and behind each the iterators in C that lead to it."""
+    """Return the asking generators, the innermost first, each followed by the C iterators that wrap it."""
     generators = {id(thing.gi_frame): thing for thing in candidates if _is_asking(askers, thing)}
     wrappers = dict[int, list[Any]]()  # by the id of their source
     for thing in candidates:
@@ -201,6 +214,7 @@ def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
 
 
 def _sources_of(holder: Any, depth: int = _HOLDERS_DEPTH) -> Iterable[Any]:
+    """Yield the objects that a C iterator refers to, also through tuples and other `_HOLDERS`."""
     for part in holder[:SOURCES_MAX] if type(holder) is tuple else get_referents(holder):
         yield part
         if depth and type(part) in _HOLDERS:
@@ -208,6 +222,7 @@ def _sources_of(holder: Any, depth: int = _HOLDERS_DEPTH) -> Iterable[Any]:
 
 
 def _keeps_nothing(link: Any) -> bool:
+    """Return whether an iterator is of a kind that keeps nothing of the batches that pass through it."""
     if type(link) is map:  # its function runs within the script's loop, so what that changes is put back
         return any(type(part) is tuple and len(part) == 1 for part in get_referents(link))
     return type(link) in (GeneratorType, itertools.chain)

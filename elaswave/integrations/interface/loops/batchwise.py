@@ -86,7 +86,10 @@ class Share(Protocol):
 
 
 def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
-    """Call this before a job is joined: an unedited script then keeps its processes."""
+    """Raise ConfigError if `elasticity.script_state` has a value with which such a loop can't be elastic.
+
+    Call this before a job is joined: an unedited script then keeps its processes.
+    """
     config = with_launcher_settings(Config(), os.environ) if job is None else job.member.config
     if config.elasticity.script_state is ScriptState.EXPLICIT:
         why = "can't let a loop of Accelerate or Fabric take a failed worker's batches; use off, or job.steps"
@@ -100,19 +103,20 @@ class BatchwiseTraining:
     """Training loops over single batches of a job, for scripts that ask after each whether their optimizers may step.
 
     Args:
-        accumulate: batches per step for each worker that the job starts with.
-        backward_name: name of the script's backward call, for messages.
-        epoch_limit: the framework's rule for the batches of an epoch; see `data_parallel`.
-        divides_loss: the framework divides each loss by `accumulate`, also in a shorter step.
-        fallback_seed: seed of the order of the data, for older checkpoints that don't store it.
-        group_size: ranks that get the same batch, as with tensor or context parallelism.
+        accumulate: the number of batches per step for each worker that the job starts with.
+        backward_name: the name of the script's backward call, for messages.
+        epoch_limit: the framework's rule for how many batches an epoch has; see `data_parallel`.
+        divides_loss: whether the framework divides each loss by `accumulate`, also in a shorter step.
+        fallback_seed: the seed for the order of the data, for older checkpoints that don't store it.
+        group_size: the number of ranks that get the same batch, as with tensor or context parallelism.
 
     Attributes:
-        is_training: the script is in a training loop.
-        is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
-        around_loop: returns the context of a loop over a prepared loader.
+        is_training: whether the script is in a training loop.
+        is_step_complete: whether the last backward pass has completed a step, so that optimizers may use the gradients.
+        around_loop: returns the context in which a loop over a prepared loader runs.
         sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
-        dealt_out: given a loader and the world size, returns one with the batches of all ranks in turn, if they differ.
+        dealt_out: given a loader and the world size, returns a loader with the batches of all ranks in turn; None if
+            these are the loader's own batches.
         share_of: given a loader, a rank and the world size, returns the framework's loader of that rank, if it has one.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
@@ -173,14 +177,17 @@ class BatchwiseTraining:
 
     @property
     def data_ranks(self) -> int:
-        """Those of the job's start that get different batches."""
+        """The number of ranks that get different batches, at the job's initial size."""
         return launched.initial_workers() // self.group_size
 
     def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
         return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
 
     def keep(self, *objects: Any, has_wrapper: bool = False) -> None:
-        """`has_wrapper`: the framework wraps the models here, too, so they need no `module` of their own."""
+        """Let the job keep these objects, and give the models among them a `module` attribute.
+
+        With `has_wrapper`, the framework wraps the models here, too, so they need no such attribute.
+        """
         self.job.keep(*objects)
         modules = [candidate for candidate in objects if isinstance(candidate, torch.nn.Module)]
         self.modules += modules
@@ -188,19 +195,25 @@ class BatchwiseTraining:
             offer_module(module)
 
     def rounds_of(self, loader: DataLoader) -> int:
-        """Batches of an epoch per worker, for the workers that the job started with."""
+        """Return how many batches each worker has in an epoch, at the job's initial size."""
         workers = self.data_ranks
         return data_parallel.rounds_in(self._epoch_limit(loader, workers) or len(loader), workers)
 
     @property
     def loss_factor(self) -> float:
-        """For the present batch. A script that weighs its batches has asked for their mean."""
+        """The factor for the present batch's loss, which is below 1 in an epoch's shorter last step.
+
+        It is 1 if the script weighs its batches, as it has then asked for their mean.
+        """
         if self._step is None or self._is_weighed or not self._divides_loss:
             return 1.0
         return data_parallel.share_of_full_step(len(self._step.batches), self.data_ranks, self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
-        """A sharded model needs all workers for a forward pass, so before its training they meet in an empty loop."""
+        """Enter the job with an empty loop, if a sharded model is evaluated before its training.
+
+        Its forward pass needs all workers, so they have to meet first.
+        """
         loop = loop_for_kept_models(self.job) if self.modules else None
         if loop is not None and loop.status.index < 0 and not loop.engine.computes_alone:
             role.pass_barrier()
@@ -208,17 +221,17 @@ class BatchwiseTraining:
             next(self.job.steps(loader, steps=0), None)
 
     def check_can_resume(self) -> None:
-        """The script loads a checkpoint."""
+        """Raise NotElastic if the script loads a checkpoint too late to resume, after a loop without training."""
         if self._has_entered and not (self._has_trained or self.job.step):
             reason = "comes too late to resume, after a loop without training"
             raise NotElastic("a checkpoint", "loaded", reason, "load it right after the model is prepared")
 
     def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
-        """This worker's batches.
+        """Yield this worker's batches of one epoch to the script's training loop.
 
         Args:
-            number: of the loader, see `LoaderEpochs`.
-            skipped: the batches that the script leaves out at the start, counted for one worker.
+            number: the number of the prepared loader; see `LoaderEpochs`.
+            skipped: how many batches the script leaves out at the start, counted for one worker.
         """
         role.pass_barrier()
         left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
@@ -247,7 +260,7 @@ class BatchwiseTraining:
             script_loop.release_trap()
 
     def _take_back_step(self) -> None:
-        """A script that leaves its loop before the first backward pass of a step has not begun that step."""
+        """Treat the present step as not begun, if the script leaves its loop before the first backward pass."""
         if self._step is not None and self._is_step_untouched:
             loop = loop_of(self.job)
             loop.carried_gradients.hide()
@@ -255,7 +268,10 @@ class BatchwiseTraining:
             loop.take_back_pass()
 
     def _commit_at_exit(self, epoch: Epoch) -> None:
-        """The ranks of a sharded model may have to restart from this step, and then run all that follows their loop."""
+        """Commit a sharded model's step as soon as the script leaves its loop after the step's batches.
+
+        The ranks may have to restart from this step, and then run all that follows their loop.
+        """
         loop = loop_of(self.job)
         if loop.ranks.sharded.size and self._is_behind_batches:
             with errors_end_worker(loop.member):
@@ -264,19 +280,19 @@ class BatchwiseTraining:
 
     @property
     def is_in_last_round(self) -> bool:
-        """Of an epoch."""
+        """Whether the present batch belongs to the last round of its epoch."""
         step = self._step
         if step is None or not step.ends_epoch:
             return False
         return self.is_step_complete or self._present_round == step.batches[-1] // self.data_ranks
 
     def _batches_before(self, step: Step) -> int:
-        """How many batches of the epoch each worker has before the current one, if all workers are there."""
+        """Return how many batches of the epoch each worker has before the current one, if no worker is missing."""
         loop = loop_of(self.job)
         return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
-        """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
+        """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint."""
         job = self.job
         workers = self.data_ranks
         saved = self._resumed_state
@@ -347,6 +363,7 @@ class BatchwiseTraining:
             loop.script.put_back()
 
     def _changes_for(self, loader: DataLoader, limit: int | None) -> list[str]:
+        """Return the notices for a resumed run of an earlier release, about the rules that apply to this loader."""
         changes = [] if limit is None else [data_parallel.DROPS_ROUND]
         if self._divides_loss and self._may_end_with_short_step(loader):
             changes.append(data_parallel.SHORT_STEP)
@@ -405,12 +422,18 @@ class BatchwiseTraining:
 
     @property
     def _can_carry_gradients(self) -> bool:
-        """With a sharded model, each batch would pay for a snapshot."""
+        """Whether the script may accumulate gradients over steps by leaving out `optimizer.step()`.
+
+        With a sharded model it may not, as each batch would pay for a snapshot.
+        """
         loop = loop_of(self.job)
         return loop.engine.computes_alone and self.accumulate == 1 and bool(loop.kept.optimizers)
 
     def _check_accumulation(self, step: Step) -> None:
-        """No optimizer has used the gradients of this step."""
+        """Check that gradients which no optimizer has used can be carried into the next step.
+
+        Raises NotElastic if they can't. If the script has edited them, it falls back or gets a warning.
+        """
         loop = loop_of(self.job)
         if not self._can_carry_gradients:
             missing = f"not called in step {step.number}"
@@ -424,6 +447,7 @@ class BatchwiseTraining:
             launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
 
     def _carry_gradients(self) -> None:
+        """Carry the gradients of the finished step into the next one, if no optimizer has used them."""
         loop = loop_of(self.job)
         self._is_behind_batches = False
         is_unused = self._can_carry_gradients and not self._are_gradients_used
@@ -459,7 +483,10 @@ class BatchwiseTraining:
 
     @contextmanager
     def _watching_outputs(self) -> Iterator[None]:
-        """For a whole loop: putting back an extra batch would restore a hook that the batch before it had."""
+        """Remember a sharded model's latest output in this context, for the backward pass of `_skip_batch`.
+
+        The hooks stay for a whole loop: undoing an extra batch would restore a hook that the batch before it had.
+        """
 
         def remember(_module: Any, _inputs: Any, output: Any) -> None:
             if not self._awaits_backward:
@@ -474,7 +501,10 @@ class BatchwiseTraining:
             yield
 
     def _skip_batch(self) -> None:
-        """The script has left out a batch after a collective, so all ranks would have left out theirs."""
+        """Finish a batch whose backward pass the script has left out after a collective, and skip the step.
+
+        All ranks would have left out their batches, as they have the same result of the collective.
+        """
         assert self._step is not None
         loop_of(self.job).carried_gradients.hide()
         if self._last_output is not None:  # the others need this worker's shards for their backward passes
@@ -518,7 +548,10 @@ class BatchwiseTraining:
         self._after_backward(loss)
 
     def _check_branch(self) -> None:
-        """A further batch of a step sees the script's counters advanced. They are put back, but a branch is not."""
+        """Raise NotElastic if the batches of one step call `backward` from different places in the script.
+
+        A further batch of a step sees the script's counters advanced. They are put back, but a branch is not.
+        """
         loop = loop_of(self.job)
         may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
         if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._can_carry_gradients):
@@ -556,7 +589,10 @@ class BatchwiseTraining:
             self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", *LEFT_TOO_SOON))
 
     def _check_loop(self) -> None:
-        """A run that has begun with this loop is not taken from its checkpoint."""
+        """Record why the script's loop can't repeat a batch, if so, and refuse it if it would have to.
+
+        A run that has already trained with this loop only gets a warning, so that it isn't taken from its checkpoint.
+        """
         refusal = None if self._script_loop is None else self._script_loop.refusal()
         if refusal is None:
             return
@@ -569,7 +605,10 @@ class BatchwiseTraining:
         world.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
 
     def _check_iterators(self) -> None:
-        """A worker may be the only one to repeat a batch, so each tells for itself."""
+        """Refuse, or warn of, other iterators that the loop's body has advanced in a repeated batch.
+
+        A worker may be the only one to repeat a batch, so each worker warns for itself.
+        """
         script = loop_of(self.job).script
         moved = script.moved_iterators
         if not moved or self._script_loop is None:
@@ -584,7 +623,10 @@ class BatchwiseTraining:
                 worker_log.warning(f"in step {self.job.step + 1}, {difference}")
 
     def norm_before_clipping(self, computed: Any) -> Any:
-        """Given what the framework's clipping has returned. It is logged, as a replacement can't compute it again."""
+        """Return the gradient norm for the script, given the one that the framework's clipping has `computed`.
+
+        The norm is logged, and a replacement gets the logged value, as it can't compute that again.
+        """
         if not (self.is_training and self.is_step_complete and loop_of(self.job).ranks.are_several):
             return computed
         loop = loop_of(self.job)
@@ -633,7 +675,10 @@ def _place_in_script() -> list[tuple[CodeType, int]]:
 
 
 def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
-    """A run without steps has followed no older rules."""
+    """Return the marks that tell which revision of the rules a saved run has followed.
+
+    A run without steps has followed no older rules, and gets the present marks.
+    """
     marks = corrections.marks(0)
     return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}
 

@@ -1,4 +1,4 @@
-"""Whether the `for` loop of a generator only passes batches on, judged by its source (pure).
+"""Judges by its source whether the `for` loop of a generator only passes batches on (pure).
 
 The variables of a suspended generator are not put back after a batch that was repeated. So it must not end its loop by
 itself, and the script must not notice how many batches it has had.
@@ -17,7 +17,7 @@ GENERATOR_EXPRESSION = "<genexpr>"  # Python's name for the code of one; it has 
 
 @lru_cache(maxsize=256)
 def why_it_counts(code: CodeType, line: int) -> str:
-    """Why the loop in this line of a generator may notice a repeated batch; empty if it can't."""
+    """Return why the loop in this line of a generator may notice a repeated batch; empty if it can't."""
     if code.co_name == GENERATOR_EXPRESSION:
         return ""
     loop = _loop_at(code.co_filename, line)
@@ -46,7 +46,10 @@ def _loop_at(path: str, line: int) -> ast.For | None:
 
 
 def _carried_names(statements: Iterable[ast.stmt], fresh: set[str], changed: set[str]) -> set[str]:
-    """The `changed` variables that are used before they have got a value for this batch; `fresh` gets the others."""
+    """Return the `changed` variables that are read before they are assigned for the present batch.
+
+    Variables that are certainly assigned are added to `fresh`.
+    """
     carried = set[str]()
     for statement in statements:
         if isinstance(statement, ast.If):
@@ -64,9 +67,10 @@ def _carried_names(statements: Iterable[ast.stmt], fresh: set[str], changed: set
 
 
 def _changed_names(statements: Iterable[ast.stmt]) -> set[str]:
-    """Variables that are assigned, or whose objects get an attribute, an entry, or a call that is made for its effect.
+    """Return the variables that statements assign, or whose objects they may mutate.
 
-    Those of a comprehension last only as long as it does.
+    A mutation is setting an attribute or an entry, or a call whose result is unused. A comprehension's own variables
+    are left out, as they last only as long as it does.
     """
     nodes = [*_nodes_of(statements)]
     private = {id(name) for node in nodes if isinstance(node, ast.comprehension) for name in ast.walk(node.target)}
@@ -86,7 +90,7 @@ def _bound_names(target: ast.AST) -> set[str]:
 
 
 def _root_name(node: ast.AST) -> str:
-    """`rows` for `rows[0].seen`; empty for an expression that begins with no variable."""
+    """Return the variable that an expression begins with, such as `rows` for `rows[0].seen`; empty if none."""
     while isinstance(node, ast.Attribute | ast.Subscript):
         node = node.value
     return node.id if isinstance(node, ast.Name) else ""

@@ -7,7 +7,7 @@ KEY = "loader_epochs"  # in a checkpoint
 
 
 class LoaderEpochs:
-    """A loader's epoch grows with each loop that ends by itself, unless the script sets it.
+    """The epoch of each prepared loader, which grows with each loop that ends by itself, unless the script sets it.
 
     Accelerate begins at 0 again after a resume. Here a resumed run goes on as one that was never stopped. Loaders are
     numbered in the order in which they were prepared.
@@ -33,7 +33,10 @@ class LoaderEpochs:
             self._interrupted = None
 
     def begin_training(self, loader: int, epoch_of_job: int, *, skips_batches: bool) -> int:
-        """Returns the loader's epoch. A run that begins in a later one, and has no count, takes that of the job."""
+        """Note that a training loop over a loader begins, and return the loader's epoch.
+
+        A run that begins in a later epoch, and has no count of its own, takes the job's epoch.
+        """
         if not self._is_counted:
             self._epochs.setdefault(loader, epoch_of_job)
         if self._interrupted == loader and not skips_batches:

@@ -32,7 +32,10 @@ ASK_LATER = "Ask in or after the loop; for an evaluation, also within torch.no_g
 
 
 def _place_that_uses_length() -> str:
-    """Empty if a library asks, as a progress bar does, or if the script only prints the length."""
+    """Return the file and line where the script is calling `len` on a loader.
+
+    The result is empty if a library asks, as a progress bar does, or if the script only prints the length.
+    """
     frame = calling_frame()
     if frame is None or not is_of_script(frame.f_globals.get("__name__", "")):
         return ""
@@ -42,11 +45,13 @@ def _place_that_uses_length() -> str:
 
 
 class Loader:
-    """A prepared loader: it gives this worker's batches of every step, and of an evaluation its rank's share or all.
+    """A prepared loader, which yields this worker's batches of every step.
+
+    In an evaluation it yields the share of this worker's rank, or all batches.
 
     Args:
-        skipped: batches to leave out at the start of an epoch, counted as in `len`.
-        number: of the prepared loader of which it leaves them out; see `LoaderEpochs`.
+        skipped: how many batches to leave out at the start of an epoch, counted as in `len`.
+        number: the number of the prepared loader whose batches this one skips; see `LoaderEpochs`. None for a new one.
     """
 
     def __init__(
@@ -77,7 +82,7 @@ class Loader:
         return getattr(self.loader, name)
 
     def __len__(self) -> int:
-        """Equals the batches that a loop gets, once the script has shown what it uses this loader for."""
+        """Return how many batches a loop gets. That is exact once the script has shown what the loader is for."""
         evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
         length = self._length(evaluates=evaluates)
         is_of_share = evaluates and self._stage is not None
@@ -98,7 +103,10 @@ class Loader:
 
     @property
     def _replays_share(self) -> bool:
-        """Behind an evaluation's last collective, the journal no longer tells that it was divided."""
+        """Whether this worker replays an evaluation that the ranks had divided.
+
+        After an evaluation's last collective, the journal doesn't tell that any more.
+        """
         job = self._training.job
         return world.has_shares and job._has_begun and loop_of(job).is_catching_up
 
@@ -124,21 +132,25 @@ class Loader:
 
     @property
     def remainder(self) -> int:
-        """Accelerate's name for the samples of the last round that are no repetitions; 0 if all count."""
+        """The number of samples in the last round that are no repetitions; 0 if all count. Accelerate reads it."""
         if self._evaluates or not self._has_real_ranks or self.loader.drop_last or not self.loader.batch_size:
             return 0
         return 0 if self.is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
 
     @property
     def end_of_dataloader(self) -> bool:
-        """Accelerate's name for whether the loop has its last batch."""
+        """Whether the loop has its last batch. Accelerate reads it."""
         if self._outputs is None:
             return self._training.is_in_last_round
         with world.alone():
             return self._outputs.is_last_batch
 
     def check_early_lengths(self, *, evaluates: bool) -> None:
-        """A script that divides an evaluation's sum by one worker's share gets too large a mean."""
+        """Fall back or warn if a length that the script got before the first loop is not what a loop will get.
+
+        A script that divides an evaluation's sum by one worker's share gets too large a mean. If the length is right
+        while all ranks have workers, the loop is only kept from shrinking.
+        """
         for told, place in self.early_lengths.items():
             batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
             lengths = {"rounds": self._length(evaluates=False), "batches": batches}
@@ -151,7 +163,7 @@ class Loader:
                     launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
 
     def _will_be_divided(self, length: int) -> bool:
-        """Whether an evaluation gives each rank so many batches, as long as all are there."""
+        """Return whether an evaluation gives this rank `length` batches, as long as every rank has a worker."""
         loop = loop_for_kept_models(self._training.job)
         is_imitated_now = self._evaluates and loop.status.index < 0 and self._stage is None
         if is_imitated_now or (self.is_stream and not launched.unedited_script):
@@ -160,7 +172,11 @@ class Loader:
         return shares.will_have_real_ranks(self._training) and len(self._share_of(rank)) == length
 
     def _begin_first_loop(self) -> None:
-        """The other loaders probably evaluate. When that is certain, it is too late to fall back."""
+        """Check the lengths that the script has got early, and give a training loader the run's batch size.
+
+        If this loader trains, the unused ones are checked as evaluation loaders. When their use is certain, it is too
+        late to fall back.
+        """
         unused = self._training.unused_loaders
         views = [other for other in unused if other.loader is self.loader]  # see `skipping`
         unused.difference_update(views)
@@ -180,15 +196,15 @@ class Loader:
 
     @property
     def total_batch_size(self) -> int:
-        """Samples that all workers compute at a time."""
+        """The number of samples that all workers compute at a time."""
         return (self.loader.batch_size or 1) * self._training.data_ranks
 
     def set_epoch(self, epoch: int) -> None:
-        """For the data set, when the next loop begins. Samplers get the job's epoch in any case."""
+        """Set the epoch that the data set gets when the next loop begins. Samplers always get the job's epoch."""
         self._training.loader_epochs.set_epoch(self._number, epoch)
 
     def skipping(self, batches: int) -> "Loader":
-        """The same loader without its first batches, counted as in `len`."""
+        """Return the same loader without its first batches, counted as in `len`."""
         return Loader(self._training, self.loader, self._to_device, batches, self._number)
 
     def __iter__(self) -> Iterator[Any]:
@@ -216,7 +232,10 @@ class Loader:
             self._outputs = None
 
     def _batches_to_look_at(self) -> Iterator[Any]:
-        """The first of this rank, if it has one. No step begins, so the script can't train with it."""
+        """Return an iterator over this rank's first batch, if it has one, for `next(iter(loader))`.
+
+        No step begins, so the script can't train with that batch.
+        """
         training = self._training
         has_begun = training.job._has_begun
         if not has_begun and arrival.is_spare():
@@ -229,7 +248,10 @@ class Loader:
         return islice(batches, self._skipped, self._skipped + 1)
 
     def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
-        """The evaluation is code of the script like any other: the ranks meet only in its collectives."""
+        """Yield this rank's share of an evaluation.
+
+        The evaluation is code of the script like any other: the ranks meet only in its collectives.
+        """
         training = self._training
         loop = loop_of(training.job)
         shares.begin(stage, training)
@@ -248,6 +270,7 @@ class Loader:
         yield from islice(self.loader, self._skipped * self._training.data_ranks, None)
 
     def _all_batches(self) -> Iterator[Any]:
+        """Yield all batches of an evaluation, whose forward passes the workers share where they can."""
         training = self._training
         loop = loop_of(training.job)
         dataset: Any = self.loader.dataset

@@ -39,9 +39,11 @@ LOOP_ENDS = ("FOR_ITER", "END_FOR")
 
 
 class ScriptLoop:
-    """The loop that takes batches from a generator; `frame` is that of the generator, while it runs.
+    """The script's `for` loop that takes batches from a loader's generator.
 
-    `left_loop`: the same loop, if the script has left it within a step, and is entering it again.
+    Args:
+        frame: the frame of that generator, while it runs.
+        left_loop: the same loop, if the script has left it within a step, and is entering it again.
     """
 
     _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}  # of the links that a pass over all objects has found
@@ -57,7 +59,7 @@ class ScriptLoop:
         self._follow(batch_route.asking_frames(frame))
 
     def _follow(self, frames: list[FrameType]) -> None:
-        """These frames are asking for a batch, and have not asked for the one before."""
+        """Examine the route from the loader to the loop, when other frames than before ask for a batch."""
         self._askers = batch_route.askers_of(frames)
         self._frame = frames[-1]
         self._line = self._frame.f_lineno
@@ -89,7 +91,7 @@ class ScriptLoop:
             self._refusal = batch_route.refusal_at(self.place, links.obstacle)
 
     def begin_batch(self, frame: FrameType, number: int) -> None:
-        """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
+        """Make each `enumerate` give this number, plus its `start`, to the batch that is about to be yielded."""
         frames = batch_route.asking_frames(frame)
         if batch_route.askers_of(frames) != self._askers:
             self._follow(frames)
@@ -108,7 +110,10 @@ class ScriptLoop:
         self._next_number = number + 1
 
     def refusal(self) -> ConfigError | None:
-        """The script has computed a batch: why its loop can't repeat one without a trace; None if it can."""
+        """Return the error that says why the loop can't repeat a batch without a trace; None if it can.
+
+        Call this when the script has computed a batch.
+        """
         if self._refusal is None and self._links is not None and self._links.is_held:
             is_running = any(frame is self._frame for frame in frames_above(0))
             if not is_running or self._frame.f_lasti not in self._offsets:
@@ -117,11 +122,11 @@ class ScriptLoop:
 
     @property
     def feeding_ids(self) -> Collection[int]:
-        """Of the iterators through which the batches come."""
+        """The ids of the iterators through which the batches reach the loop."""
         return () if self._links is None else self._links.ids
 
     def trap_exit(self, refusal: Exception) -> None:
-        """Until `release_trap`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
+        """Make a script that leaves the loop go on at its `for`, as after a debugger's `jump`, until `release_trap`.
 
         `refusal` is raised in the script where that can't be: if its function returns in the very line that decides to.
         """
@@ -164,18 +169,21 @@ class ScriptLoop:
 
     @property
     def is_breaking(self) -> bool:
-        """While the generator is being closed."""
+        """Whether the script is leaving the loop by `break` or `return`. Ask while the generator is being closed."""
         return _is_breaking(self._frame)
 
     @property
     def is_over(self) -> bool:
-        """The same, or something like a `zip` around the generator has come to its end. No error has left the body."""
+        """Whether the loop is ending without an error. Ask while the generator is being closed.
+
+        Either the script leaves it, or something like a `zip` around the generator has come to its end.
+        """
         frame = self._frame
         is_running = any(other is frame for other in frames_above(0))
         return is_running and (is_left_by_choice(frame) or dis.opname[frame.f_code.co_code[frame.f_lasti]] in LOOP_ENDS)
 
     def on_generator_close(self) -> bool:
-        """The generator is being closed; returns whether the script will enter the loop again."""
+        """Note that the generator is being closed, and return whether the script will enter the loop again."""
         self._must_reenter = self._tracers is not None and (self._must_reenter or _is_breaking(self._frame))
         if not self._must_reenter:
             self.release_trap()
@@ -184,14 +192,17 @@ class ScriptLoop:
 
 @cache
 def formats_result(code: CodeType, offset: int) -> bool:
-    """Whether the result of the call at this offset goes straight into an f-string."""
+    """Return whether the result of the call at this offset goes straight into an f-string."""
     later = (instruction.opname for instruction in dis.get_instructions(code) if instruction.offset >= offset)
     call, *following = islice(later, 3)
     return following[call == "PRECALL"].startswith("FORMAT_")  # Python 3.11 may call in either of two instructions
 
 
 def takes_one_batch(frame: FrameType) -> bool:
-    """Whether the script is at `next(iter(...))`, which drops the iterator; `frame` is that of a loader's generator."""
+    """Return whether the script is at `next(iter(...))`, which drops the iterator after one batch.
+
+    `frame` is that of a loader's generator.
+    """
     asker = batch_route.asking_frames(frame)[-1]
     are_builtins = all(asker.f_globals.get(function.__name__, function) is function for function in (next, iter))
     return are_builtins and _is_next_of_iter(asker.f_code, asker.f_lasti)
@@ -199,7 +210,10 @@ def takes_one_batch(frame: FrameType) -> bool:
 
 @cache
 def _is_next_of_iter(code: CodeType, offset: int) -> bool:
-    """By the places in the source, which don't depend on the release of Python."""
+    """Return whether the instruction at this offset is the outer call of `next(iter(...))`.
+
+    This goes by positions in the source, which don't depend on the release of Python.
+    """
     earlier = (instruction for instruction in dis.get_instructions(code) if instruction.offset <= offset)
     spans = [(instruction, span) for instruction in earlier if (span := _span_of(instruction))]
     if not spans or "CALL" not in spans[-1][0].opname:
@@ -221,13 +235,13 @@ def _span_of(instruction: dis.Instruction) -> tuple[tuple[Any, Any], tuple[Any, 
 
 
 def _is_breaking(frame: FrameType) -> bool:
-    """Whether a loop is being left by the script, and has not come to the end of something like a `zip`."""
+    """Return whether the script itself leaves a loop, which has not come to the end of something like a `zip`."""
     return is_left_by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
 
 
 @cache
 def _offsets_that_return(code: CodeType) -> frozenset[int]:
-    """Offsets of the instructions from which a function returns within the same line, whatever happens."""
+    """Return the offsets of the instructions from which a function certainly returns within the same line."""
     offsets = set[int]()
     returning_line = None
     for instruction in reversed(list(dis.get_instructions(code))):

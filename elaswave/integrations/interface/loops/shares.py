@@ -1,4 +1,4 @@
-"""Where each rank gets its own share of a script's evaluation, and what it needs for that there.
+"""Decides where each rank gets its own share of a script's evaluation, and prepares the rank for it.
 
 Real ranks always do. A script that imports its adapter keeps all batches elsewhere, as its manual has promised.
 """
@@ -21,6 +21,8 @@ _evaluated_early = WeakSet[torch.nn.Module]()
 
 
 class Stage(Enum):
+    """The situations in which each rank gets its own share of a script's evaluation."""
+
     BEFORE_TRAINING = auto()
     REAL_RANKS = auto()
     SHARDED = auto()
@@ -28,7 +30,7 @@ class Stage(Enum):
 
 
 def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
-    """None where the ranks are imitated."""
+    """Return the stage in which an evaluation would be divided here; None where the ranks are imitated."""
     job = training.job
     loop = loop_of(job) if job._has_begun and not job.member.has_finished else None
     if loop is not None and loop.ranks.are_several and not is_stream:
@@ -57,20 +59,24 @@ def _stage_in(loop: Loop) -> Stage | None:
 
 
 def will_have_real_ranks(training: BatchwiseTraining) -> bool:
-    """As long as all are there."""
+    """Return whether each worker will compute only its own rank's batches, as long as no worker is missing."""
     loop = loop_of(training.job)
     has_all = arrival.launched_workers() == launched.initial_workers()
     return has_all and loop.engine.computes_alone and loop.replay.is_recorded
 
 
 def rank_in(stage: Stage, training: BatchwiseTraining) -> int:
-    """Before the training, a spare has that of another worker until `begin`."""
+    """Return the rank whose share this worker evaluates.
+
+    Before the training, a standby has the rank of another worker until `begin`.
+    """
     if stage is Stage.BEFORE_TRAINING:
         return exchange.launched_rank()
     return loop_of(training.job).ranks.own if stage is Stage.REAL_RANKS else world.rank
 
 
 def begin(stage: Stage, training: BatchwiseTraining) -> None:
+    """Prepare this worker for its rank's share of an evaluation."""
     loop = loop_of(training.job)
     if stage is Stage.BEFORE_TRAINING:
         _begin_before_training(training)
