@@ -133,40 +133,40 @@ class Accelerator(accelerate.Accelerator):
         return Runtime(self.__job)
 
     def __take_over(self) -> None:
-        """The main process was lost, and this one is its successor: open the trackers here."""
+        """Open the trackers on this worker, which succeeds the failed main process."""
         has_own_trackers = role.is_successor and self.trackers
         if self.__tracker_arguments is not None and not has_own_trackers:
             args, more = self.__tracker_arguments
             super().init_trackers(*args, **more)
 
     def init_trackers(self, *args: Any, **more: Any) -> None:
-        """See accelerate. Only the main process opens trackers; its successor opens them when it takes over."""
+        """Open the trackers on the main process only; its successor opens them when it takes over."""
         if role.claim_main_task():
             super().init_trackers(*args, **more)
         self.__tracker_arguments = args, more
 
     def log(self, *args: Any, **more: Any) -> None:
-        """See accelerate. If the main process fails before it has logged this, the next one does."""
+        """Log to the trackers. If the main process fails before it has logged this, the next one does."""
         if not self.log_with or role.claim_main_task(do_all_wait=False):
             super().log(*args, **more)
 
     def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
-        """See accelerate. This decides at each call, as the main process may change."""
+        """Wrap a function so that only the main process runs it. Each call decides, as that process may change."""
         return _only_if(lambda: self.is_main_process, function)
 
     on_last_process = on_main_process
 
     def on_local_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
-        """The same for one worker of each node."""
+        """Wrap a function so that only one worker of each node runs it. Each call decides which."""
         return _only_if(lambda: self.is_local_main_process, function)
 
     @property
     def is_last_process(self) -> bool:
-        """True for the main process: a single worker has both roles."""
+        """Whether this is the main process: a single worker has both roles."""
         return self.is_main_process
 
     def prepare(self, *args: Any, **more: Any) -> Any:
-        """See accelerate. The job also keeps these objects, so that new workers get their state."""
+        """Prepare objects as Accelerate does, and let the job keep them, so that new workers get their state."""
         if self.__sharded is None:
             _refuse_tensor_parallelism(args)
         objects = args if self.__sharded is None else self.__sharded.shard(args)
@@ -178,12 +178,15 @@ class Accelerator(accelerate.Accelerator):
         return prepared
 
     def _prepare_tp(self, *args: Any) -> Any:
-        """Accelerate would match the parameters of optimizers anew by their addresses, which empty shards share."""
+        """Return the objects unchanged, in place of Accelerate's preparation for tensor parallelism.
+
+        That would match the parameters of optimizers anew by their addresses, which empty shards share.
+        """
         ACCELERATOR_TP_INTERNALS.check()
         return args
 
     def register_for_checkpointing(self, *objects: Any) -> None:
-        """See accelerate. The job also keeps these objects, so that new workers get their state."""
+        """Register objects for checkpoints, and let the job keep them, so that new workers get their state."""
         super().register_for_checkpointing(*objects)
         self.__job.keep(*objects)
 
@@ -201,7 +204,10 @@ class Accelerator(accelerate.Accelerator):
         return Loader(self.__training, data_loader, lambda batch: to_device(own_copy(batch)))
 
     def maybe_context_parallel(self, *args: Any, **more: Any) -> Any:
-        """See accelerate. A worker that has all batches of an evaluation also has their whole sequences."""
+        """Return Accelerate's context for context parallelism, or an empty one where the world size is 1.
+
+        A worker that has all batches of an evaluation also has their whole sequences.
+        """
         is_alone = self.parallelism_config is not None and launched.world.size == 1
         return nullcontext() if is_alone else super().maybe_context_parallel(*args, **more)
 
@@ -221,12 +227,15 @@ class Accelerator(accelerate.Accelerator):
         return dataloader.skipping(num_batches)
 
     def _do_sync(self) -> None:
-        """`accumulate` calls this; but it is `backward` that finds out whether a step is complete."""
+        """Note that the script uses `accumulate`, which calls this; `backward` decides if a step is complete."""
         self.__asks_to_accumulate = True
         self.gradient_state._set_sync_gradients(False)
 
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
-        """See accelerate. Pass the loss of the batch alone; a full step's gradient is the mean over its batches."""
+        """Compute the gradients of a batch, and set `sync_gradients` if that completes the step.
+
+        Pass the loss of the batch alone; a full step's gradient is the mean over its batches.
+        """
         if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
             difference = NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, *NOT_ACCUMULATED)
             launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
@@ -240,7 +249,7 @@ class Accelerator(accelerate.Accelerator):
             self.__sharded.clip(self._models)
 
     def clip_grad_norm_(self, *args: Any, **more: Any) -> Any:
-        """See accelerate. With DeepSpeed's plugin only its config clips, and this returns the norm."""
+        """Clip the gradients, and return their norm. With DeepSpeed's plugin only its config clips them."""
         if self.__sharded is not None and not self.__training.is_step_complete:
             return torch.zeros((), device=self.device)
         if self.__sharded is not None and self.__sharded.deepspeed is not None:
@@ -248,13 +257,13 @@ class Accelerator(accelerate.Accelerator):
         return self.__training.norm_before_clipping(super().clip_grad_norm_(*args, **more))
 
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
-        """See accelerate. With a sharded model only the main process gets the weights."""
+        """Return a model's state dict. With a sharded model only the main process gets the weights."""
         if self.__sharded is None:
             return super().get_state_dict(model, unwrap)
         return self.__sharded.whole_weights(self.unwrap_model(model))
 
     def unscale_gradients(self, *args: Any, **more: Any) -> None:
-        """See accelerate. A GradScaler accepts this once in a step, so nothing happens until the step is complete."""
+        """Unscale the gradients if the step is complete, as a GradScaler accepts that only once in a step."""
         if self.__training.is_step_complete:
             super().unscale_gradients(*args, **more)
 
@@ -263,13 +272,13 @@ class Accelerator(accelerate.Accelerator):
         self.__training.weigh(count)
 
     def set_trigger(self) -> None:
-        """Not elastic: the trigger would be known to one worker only."""
+        """Raise NotElastic, as the trigger would be known to one worker only."""
         reason = "is known to one worker only"
         remedy = "decide by a value that is the same on every worker, such as an evaluation"
         raise NotElastic("accelerator.set_trigger", "called", reason, remedy)
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
-        """See accelerate. The main process writes. The checkpoint appears complete or not at all."""
+        """Save a checkpoint, which appears complete or not at all. The main process writes it."""
         staging = self.__stage_sharded_states(output_dir)
         if not self.is_main_process:
             if not role.is_in_extra_batch:
@@ -291,7 +300,10 @@ class Accelerator(accelerate.Accelerator):
         return final
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
-        """See accelerate. With ZeRO all workers call it, with the models, as it may gather their weights."""
+        """Register a hook that runs before `save_state` writes.
+
+        With ZeRO all workers call it, with the models, as it may gather their weights.
+        """
         if self.__sharded is None or self.__sharded.deepspeed is None:
             return super().register_save_state_pre_hook(hook)
         handle = RemovableHandle(self.__zero_save_hooks)
@@ -299,7 +311,10 @@ class Accelerator(accelerate.Accelerator):
         return handle
 
     def __stage_sharded_states(self, output_dir: str | None) -> Path | None:
-        """All workers write these, before the main process has chosen or made the checkpoint's folder."""
+        """Write sharded models and optimizers to a staging folder, and return that; None if nothing is staged.
+
+        All workers do this, before the main process has chosen or created the checkpoint's folder.
+        """
         if self.__sharded is None or role.is_in_extra_batch:
             return None
         is_named = output_dir is not None and not self.project_configuration.automatic_checkpoint_naming
@@ -314,6 +329,7 @@ class Accelerator(accelerate.Accelerator):
 
     @contextmanager
     def __without_sharded_states(self) -> Iterator[None]:
+        """Hide sharded models and their optimizers from Accelerate's own saving and loading in this context."""
         models, optimizers = self._models, self._optimizers
         if self.__sharded is not None:
             self._models, self._optimizers = [], []
@@ -323,7 +339,7 @@ class Accelerator(accelerate.Accelerator):
             self._models, self._optimizers = models, optimizers
 
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
-        """See accelerate. Before the first training loop the run resumes; after a loop it keeps its position."""
+        """Load a checkpoint. Before the first training loop the run resumes; after a loop it keeps its position."""
         if self.__training.is_training:
             reason = "can't be loaded within a loop over the training data"
             remedy = "load it before or after that loop"
@@ -349,7 +365,10 @@ class Accelerator(accelerate.Accelerator):
             super().load_state(input_dir, *args, **more)
 
     def end_training(self) -> None:
-        """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
+        """Close the trackers and end the job's training, so that one worker may take its time with what follows.
+
+        The job of a sharded model goes on until the script ends.
+        """
         role.claim_main_task()  # a successor has to open the trackers that it closes
         if self.__sharded is None:
             super().end_training()
@@ -361,7 +380,7 @@ class Accelerator(accelerate.Accelerator):
 
 @contextmanager
 def _as_active_loader(loader: Loader) -> Iterator[None]:
-    """Scripts ask `gradient_state` whether a batch is the last one."""
+    """Register a loader with `gradient_state` in this context; scripts ask there whether a batch is the last."""
     state = GradientState()
     state._add_dataloader(loader)
     try:
@@ -386,6 +405,7 @@ def _refuse_tensor_parallelism(objects: Iterable[Any]) -> None:
 
 
 def _link_entries(source: Path, target: Path) -> None:
+    """Hard-link or copy the entries of `source` into `target`, replacing those of the same names."""
     for entry in source.iterdir():
         shutil.rmtree(target / entry.name, ignore_errors=True)
         (target / entry.name).unlink(missing_ok=True)
@@ -398,7 +418,10 @@ def _link_entries(source: Path, target: Path) -> None:
 
 
 def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
-    """FSDP2 is imported only for a script that asks for it."""
+    """Take the sharding plugins out of an `Accelerator`'s arguments, and return their `ShardedModels`, if any.
+
+    FSDP2 is imported only for a script that asks for it.
+    """
     if not (any(arguments.get(name) for name in PLUGINS) or asks_for_sharding(take_variables())):
         return None
     from elaswave.integrations.accelerate.sharded import take_plugins
@@ -407,10 +430,10 @@ def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
 
 
 class Scheduler(AcceleratedScheduler):
-    """Steps once for each worker that the job started with, as schedules are made for the batches of all."""
+    """A scheduler that steps once for each initial worker, as schedules are made for the batches of all workers."""
 
     def step(self, *args: Any, **more: Any) -> None:
-        """See accelerate. Only whole steps count, as workers have more batches in a step when others are lost."""
+        """Step the scheduler, counting only complete steps: after a failure, a worker has more batches in a step."""
         if not self.step_with_optimizer:
             super().step(*args, **more)
         elif self.gradient_state.sync_gradients:

@@ -1,4 +1,4 @@
-"""Where `Accelerator.save_state` writes, so that a killed writer leaves no partial checkpoint, and has deleted none."""
+"""Chooses where `save_state` writes, so that a killed writer leaves no partial checkpoint, and has deleted none."""
 
 import re
 import shutil
@@ -19,7 +19,7 @@ def numbered_parent(project: ProjectConfiguration) -> Path:
 
 
 def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
-    """As accelerate chooses it."""
+    """Return the folder of the next checkpoint, as Accelerate chooses it."""
     if not project.automatic_checkpoint_naming:
         if output_dir is None:
             raise ValueError("save_state needs an output_dir, or a project with automatic_checkpoint_naming")
@@ -51,13 +51,16 @@ def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
 
 
 def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
-    """If possible not among the checkpoints: a starting script, or accelerate, takes each entry there for one."""
+    """Return the folders in which a checkpoint may be staged, the best first.
+
+    The folder of checkpoints comes last: a starting script, or Accelerate, takes each entry there for a checkpoint.
+    """
     parents = [current_run_folder(), final.parent.parent if is_numbered else None, final.parent]
     return [parent for parent in parents if parent is not None]
 
 
 def _surplus(project: ProjectConfiguration) -> list[Path]:
-    """The checkpoints that make room for one more."""
+    """Return the oldest checkpoints that `total_limit` removes to make room for one more."""
     if project.total_limit is None:
         return []
     paths = numbered_parent(project).glob("*")

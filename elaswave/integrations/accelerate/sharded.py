@@ -93,7 +93,10 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
 
 
 def _options_of(plugin: Any) -> dict[str, Any]:
-    """For `read_fsdp`. The other fields tune FSDP1's speed, or the way in which it gathers a state."""
+    """Return the options of an FSDP plugin for `read_fsdp`.
+
+    The plugin's other fields only tune FSDP1's speed, or the way in which it gathers a state.
+    """
     if not isinstance(plugin.ignored_modules, str | None):
         reason = "are not elastic as objects"
         raise NotElastic("fsdp_plugin.ignored_modules", "modules", reason, "give a regular expression for their names")
@@ -115,10 +118,12 @@ def _options_of(plugin: Any) -> dict[str, Any]:
 
 
 class ShardedModels:
-    """The models of an `Accelerator`, with what DeepSpeed's engine would do by itself: clip, and step its scheduler.
+    """The sharded models of an `Accelerator`.
+
+    This class also does what DeepSpeed's engine would do by itself: clip the gradients, and step its scheduler.
 
     Attributes:
-        gradient_norm: of the last step, if the config clips.
+        gradient_norm: the gradient norm of the last step, if the config clips.
     """
 
     def __init__(
@@ -133,7 +138,10 @@ class ShardedModels:
         self._engines = list[ZeroEngine]()
 
     def configure(self, accelerator: Any) -> None:
-        """Before a job is joined, so that an unedited script can keep its processes if this raises ConfigError."""
+        """Reconcile the accelerator's precision and accumulation with the requested sharding.
+
+        Call this before a job is joined, so that an unedited script can keep its processes if this raises ConfigError.
+        """
         if accelerator.mixed_precision not in ("no", "bf16"):
             raise NotElastic("Accelerator.mixed_precision", accelerator.mixed_precision, *FP16_REFUSAL)
         sharding = self.sharding
@@ -160,7 +168,10 @@ class ShardedModels:
             parallelism.show_mesh(accelerator, self._mesh)
 
     def shard(self, objects: Sequence[Any]) -> list[Any]:
-        """The arguments of `prepare`, with sharded models, and real objects in place of DeepSpeed's dummies."""
+        """Shard the models among the arguments of `prepare`, and return the arguments.
+
+        Real optimizers and schedulers take the place of DeepSpeed's dummies.
+        """
         if self.deepspeed is not None and any(isinstance(given, nn.Module) for given in objects):
             self.sharding = read_again(self.deepspeed, self.sharding)
             fill_sizes(self.deepspeed, objects, launched.initial_workers())
@@ -216,7 +227,10 @@ class ShardedModels:
         skip_overflows(optimizer, self._job, self.sharding)
 
     def prepare_schedule(self, scheduler: LRScheduler, optimizers: Sequence[AcceleratedOptimizer]) -> Any:
-        """A schedule of the config steps with its optimizer, whatever the script does; None for other schedulers."""
+        """Wrap a scheduler that stands for a `DummyScheduler`; return None for other schedulers.
+
+        Such a scheduler steps with its optimizer, whatever the script does.
+        """
         if scheduler not in self._schedules:
             return None
         (optimizer,) = (prepared for prepared in optimizers if prepared.optimizer is scheduler.optimizer)
@@ -224,7 +238,7 @@ class ShardedModels:
         return DeepSpeedSchedulerWrapper(scheduler, optimizer)
 
     def whole_weights(self, model: nn.Module) -> dict[str, Any]:
-        """Only the main worker gets those that have to be gathered."""
+        """Return a model's unsharded weights. Only the main worker gets them if they have to be gathered."""
         if self.sharding.stays_whole:
             return _copied_weights(model)
         if model not in self._gathers:
@@ -234,7 +248,7 @@ class ShardedModels:
         return weights
 
     def save(self, folder: Path, models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]) -> None:
-        """All workers call this."""
+        """Write the models and optimizers to a folder, by shard or unsharded. All workers must call this."""
         cast(Any, loop_of(self._job).engine).whole_weights.adopt_changes()
         for name, model, owners in _files_of(models, optimizers):
             if self.sharding.sharded_checkpoints:
@@ -262,7 +276,7 @@ class ShardedModels:
             owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
 
     def clip(self, models: Sequence[nn.Module]) -> None:
-        """The gradients of a step are complete."""
+        """Clip the gradients if the config asks for it. Call this when the gradients of a step are complete."""
         if self.sharding.clip_norm:
             parameters = [optimized(parameter) for model in models for parameter in model.parameters()]
             self.gradient_norm = nn.utils.clip_grad_norm_(parameters, self.sharding.clip_norm)
@@ -271,7 +285,7 @@ class ShardedModels:
 
 
 def _whole_weights(model: nn.Module) -> dict[str, Any]:
-    """Tied weights become one tensor, which is saved once."""
+    """Gather a model's unsharded weights on the host. Tied weights become one tensor, which is saved once."""
     weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
     wholes = dict[nn.Parameter, Any]()
     named = model.named_parameters(remove_duplicate=False)
@@ -279,7 +293,7 @@ def _whole_weights(model: nn.Module) -> dict[str, Any]:
 
 
 def _copied_weights(model: nn.Module) -> dict[str, Any]:
-    """On the host, where further steps don't change them; tied weights stay one tensor."""
+    """Copy a model's weights to the host, where further steps don't change them. Tied weights stay one tensor."""
     state = model.state_dict(keep_vars=True)
     tensors = {id(value): value for value in state.values() if isinstance(value, torch.Tensor)}
     copies = {key: tensor.detach().to("cpu", copy=True) for key, tensor in tensors.items()}
@@ -289,7 +303,10 @@ def _copied_weights(model: nn.Module) -> dict[str, Any]:
 def _files_of(
     models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]
 ) -> Iterator[tuple[str, nn.Module, Owners]]:
-    """The names and keys are those of Accelerate with FSDP."""
+    """Yield the file name, the model and the state's owners for each model and optimizer of a checkpoint.
+
+    The names and keys are those of Accelerate with FSDP.
+    """
     for number, model in enumerate(models):
         yield f"{FSDP_MODEL_NAME}_{number}", model, {"model": model}
     for number, prepared in enumerate(optimizers):

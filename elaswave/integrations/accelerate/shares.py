@@ -22,12 +22,17 @@ from elaswave.state import states
 
 
 def share_of(config: Any, places_batches: bool, loader: DataLoader, rank: int, ranks: int) -> Share:
-    """`config`: the `DataLoaderConfiguration`; `places_batches`: the `device_placement` that the script has chosen."""
+    """Return a rank's share of an evaluation's loader, as Accelerate would divide it.
+
+    `config` is the `DataLoaderConfiguration`, and `places_batches` the `device_placement` that the script has chosen.
+    """
     is_dispatched = isinstance(loader.dataset, IterableDataset) and config.dispatch_batches is None and places_batches
     return DispatchedShare(loader, rank, ranks) if is_dispatched else RankShare(config, loader, rank, ranks)
 
 
 class RankShare:
+    """A rank's share of an evaluation, from a loader that Accelerate has prepared for that rank."""
+
     def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
         self._generator = torch.Generator()
         self._rank = rank
@@ -41,7 +46,10 @@ class RankShare:
         )
 
     def _with_common_order(self, loader: DataLoader) -> DataLoader:
-        """Accelerate would give the script's sampler a generator, and broadcast its state before each loop."""
+        """Return the loader, with a random sampler that draws the same order on all ranks if it has no generator.
+
+        Accelerate would give the script's sampler a generator, and broadcast its state before each loop.
+        """
         if type(loader.sampler) is not RandomSampler or loader.sampler.generator is not None:
             return loader
         sampler = copy.copy(loader.sampler)
@@ -67,7 +75,7 @@ class RankShare:
 
 
 class DispatchedShare:
-    """Of a stream, which Accelerate reads on rank 0, to cut each round into equal parts.
+    """A rank's share of a stream that Accelerate would read on rank 0, cutting each round into equal parts.
 
     Here every rank reads it, so that a replacement needs no log of the batches. Only a round that differs between the
     ranks, as in a stream that draws its order, comes from rank 0.
@@ -103,6 +111,7 @@ class DispatchedShare:
             _end(dispatcher)
 
     def _next_round(self, stream: Iterator[Any]) -> list[Any]:
+        """Read one batch for each rank from the stream. If the ranks have read different ones, take rank 0's."""
         batches = [*islice(stream, self._ranks)]
         plain = [dict(batch) if isinstance(batch, Mapping) else batch for batch in batches]
         digest = hashlib.sha256((states.as_text(plain, sys.maxsize) or "").encode()).hexdigest()
@@ -111,6 +120,8 @@ class DispatchedShare:
         return world.broadcast("a stream's round", plain, 0)
 
     def _dispatcher_of(self, queue: "RoundQueue") -> Any:
+        """Return Accelerate's dispatcher over the queue, set up to cut out this rank's rows without collectives."""
+
         def own_rows(batch: Any, rows: slice, **_: Any) -> Any:
             is_filling = next(calls) == 0 and not self._loader.drop_last  # it first takes rows for the last round
             start = 0 if is_filling else self._rank * rows.stop
