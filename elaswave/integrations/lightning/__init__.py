@@ -81,7 +81,10 @@ of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when worke
 
 
 def elastic_strategy(strategy: Any) -> Any:
-    """The strategy for a script that doesn't import elaswave: the elastic one in place of those that it can replace."""
+    """Return the elastic strategy that replaces the one of a script that doesn't import elaswave.
+
+    Raises NotElastic for a strategy that can't be replaced.
+    """
     if strategy == NAME or isinstance(strategy, TrainerStrategy | FabricStrategy):
         return strategy
     is_plain = isinstance(strategy, str) and (strategy == "auto" or strategy.startswith("ddp"))
@@ -93,7 +96,10 @@ def elastic_strategy(strategy: Any) -> Any:
 
 
 def sharded_strategy(strategy: Any, kind: type, precision: Any) -> Any:
-    """The elastic strategy of this kind in place of one for sharded models, which would start processes of its own."""
+    """Return the elastic strategy of this `kind` that replaces one of Lightning's for sharded models.
+
+    Lightning's own would start processes of its own.
+    """
     from elaswave.integrations.lightning.sharded import ShardedFabricStrategy, ShardedTrainerStrategy
     from elaswave.integrations.lightning.sharding_options import read_strategy
 
@@ -107,7 +113,10 @@ def asks_for_sharding(strategy: Any) -> bool:
 
 
 def devices_of_worker(devices: Any, nodes: int) -> Any:
-    """What a worker passes to Lightning, which sees one device, when a script says how many the whole job has."""
+    """Return the `devices` that a worker passes to Lightning, given those that the script names for the job.
+
+    Lightning sees one device in each worker. Raises ConfigError if the number doesn't fit the job.
+    """
     count = _count_of(devices)
     if count == -1 or count * nodes in (1, launched.initial_workers()):
         return devices if count == 1 else "auto"
@@ -116,7 +125,7 @@ def devices_of_worker(devices: Any, nodes: int) -> Any:
 
 
 def _count_of(devices: Any) -> int:
-    """1 for "auto"."""
+    """Return the number of devices in a `devices` argument; 1 for "auto"."""
     if isinstance(devices, list | tuple):
         return len(devices)
     text = str(devices)
@@ -146,14 +155,17 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 
 @contextmanager
 def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
-    """See `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one."""
+    """Let one worker run the block before the others.
+
+    This replaces `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one.
+    """
     is_elastic = isinstance(fabric.strategy, FabricStrategy)
     with launched.prepare_once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
         yield
 
 
 def num_devices(trainer: Trainer) -> int:
-    """Of a node; scripts multiply it by `num_nodes`."""
+    """Return the number of devices of a node; scripts multiply it by `num_nodes`."""
     return launched.world.node_size if isinstance(trainer.strategy, TrainerStrategy) else len(trainer.device_ids)
 
 

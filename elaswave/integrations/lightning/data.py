@@ -31,7 +31,10 @@ COUNT_STEPS = "count by trainer.global_step, as in on_before_optimizer_step or o
 
 
 def counters_of_batches(trainer: Any) -> Iterator[str]:
-    """Parts of a script that Lightning runs for each batch. Its own callbacks count the optimizer's steps."""
+    """Yield the names of the script's hooks and schedules that count batches under Lightning.
+
+    Lightning's own callbacks are left out, as they count the optimizer's steps.
+    """
     callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, ProgressBar)]
     for owner, hook in product([trainer.lightning_module, *callbacks], BATCH_HOOKS):
         if getattr(getattr(owner, hook), "__module__", "").partition(".")[0] not in lightning_names.PACKAGES:
@@ -41,12 +44,14 @@ def counters_of_batches(trainer: Any) -> Iterator[str]:
 
 
 class BatchOptions:
-    """The Trainer's options that count batches. While it fits, it takes a step for one batch, so they are replaced.
+    """The Trainer's options that count batches.
+
+    They are replaced during `fit`, where the Trainer sees a whole step as one batch.
 
     Attributes:
-        shows_batches: the loader is set up, and the training has not begun. Scripts derive schedules from the number
-            of batches and `accumulate_grad_batches` then.
-        for_script: by attribute of the Trainer, what the script reads there during the training.
+        shows_batches: whether lengths still count batches, as the loader is set up and the training has not begun.
+            Scripts derive schedules from the number of batches and `accumulate_grad_batches` then.
+        for_script: the values that the script reads from the Trainer during the training, by attribute name.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -72,9 +77,11 @@ class BatchOptions:
 
     @property
     def counts_steps_otherwise(self) -> bool:
+        """Whether a limit or a validation interval has another effect if it counts steps in place of batches."""
         return self.accumulate > 1 and (self.is_limited or isinstance(self._val_check_interval, int))
 
     def count_steps(self) -> None:
+        """Convert the Trainer's validation interval and limit from batches to steps."""
         trainer = self._trainer
         interval = self._val_check_interval
         if isinstance(interval, int) and trainer.limit_val_batches:
@@ -87,6 +94,7 @@ class BatchOptions:
         trainer.limit_train_batches = 1.0 if self.limit else 0  # the length of the loader has the limit in it
 
     def _set_up_data(self) -> None:
+        """Set up the training data, and let the fit loop count batches until the training begins."""
         fit = self._trainer.fit_loop
         type(fit).setup_data(fit)
         if fit._combined_loader is not None and not self.shows_batches:
@@ -95,7 +103,10 @@ class BatchOptions:
             fit.max_batches = len(fit._combined_loader.flattened[0])
 
     def take_steps_for_batches(self, *, is_resumed: bool) -> None:
-        """The training begins."""
+        """Let the Trainer see each step as one batch. Call this when the training begins.
+
+        If the script counts batches itself, it falls back or gets a warning.
+        """
         fit = self._trainer.fit_loop
         del fit.setup_data
         if self.accumulate > 1 and (counter := next(counters_of_batches(self._trainer), None)):
@@ -119,15 +130,19 @@ class BatchOptions:
         optimization._optimizer_zero_grad = partial(self._with_batch_index, zero_grad, is_last=False)
 
     def show_length(self, rounds: int) -> None:
-        """Of a loader that has been reloaded."""
+        """Show the script the number of batches of a loader that has been reloaded."""
         if self.for_script:
             self.for_script["num_training_batches"] = rounds
 
     def _with_batch_index(self, call_hook: Callable[..., None], step: int, *rest: Any, is_last: bool) -> None:
+        """Call an optimizer's hook with the index of the step's first or last batch in place of the step's."""
         call_hook(step * self.accumulate + (self._rounds_in_step - 1 if is_last else 0), *rest)
 
     def begin_step(self, rounds: int) -> None:
-        """An epoch's shorter last step ends at no multiple of an interval that counts batches."""
+        """Note how many rounds the next step has, and turn off validation by interval if it is a shorter step.
+
+        An epoch's shorter last step ends at no multiple of an interval that counts batches.
+        """
         trainer = self._trainer
         self._rounds_in_step = rounds
         if isinstance(self._val_check_interval, int) and trainer.check_val_every_n_epoch is not None:
@@ -145,7 +160,10 @@ class BatchOptions:
 
 @contextmanager
 def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
-    """A limit counts the batches of one rank, but with the named strategy a worker evaluates those of all."""
+    """Multiply the limits on validation and test batches by the number of ranks in this context.
+
+    A limit counts the batches of one rank, but if the script names this strategy, a worker evaluates those of all.
+    """
     ranks = workers if trainer._accelerator_connector.use_distributed_sampler else 1
     limits = {name: getattr(trainer, name) for name in ("limit_val_batches", "limit_test_batches")}
     vars(trainer).update({name: limit * ranks for name, limit in limits.items() if isinstance(limit, int)})
@@ -156,7 +174,7 @@ def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
 
 
 class Epoch:
-    """Of a training loader, for the number of workers that the job has started with."""
+    """The length and order of an epoch of a training loader, for the number of workers that the job started with."""
 
     def __init__(self, trainer: Any, loader: DataLoader, options: BatchOptions, workers: int) -> None:
         self._trainer = trainer
@@ -168,7 +186,7 @@ class Epoch:
         self._rounds = self._count_rounds()
 
     def _count_rounds(self) -> int | None:
-        """None if an epoch has no end."""
+        """Return the number of batches per worker in an epoch; None if an epoch has no end."""
         limit = self._options.limit
         if not self.is_stream:
             rounds = data_parallel.rounds_in(self._drop_limit or len(self._loader), self._workers)
@@ -195,13 +213,17 @@ class Epoch:
 
     @property
     def _is_shuffled_by_lightning(self) -> bool:
-        """With DDP it shuffles any loader. To shuffle again what is random already would only give other draws."""
+        """Whether the loader must be shuffled here, as Lightning shuffles any loader with DDP.
+
+        A loader that is random already is not shuffled again, as that would only give other draws.
+        """
         is_distributed = self._workers > 1 and self._trainer._accelerator_connector.use_distributed_sampler
         has_sampler = not self.is_stream and self._loader.batch_size is not None
         is_in_order = type(self._loader.sampler) not in SHUFFLING_SAMPLERS
         return is_distributed and has_sampler and is_in_order and not self._trainer.overfit_batches
 
     def corrections(self, size_changes: Sequence[str]) -> Corrections:
+        """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
         has_short_step = not self.is_stream and bool((self._rounds or 0) % self._options.accumulate)
         applies = {
             SHUFFLES: self._is_shuffled_by_lightning,
@@ -225,6 +247,9 @@ class Epoch:
 
 
 def _shuffled(loader: DataLoader, seed: int) -> DataLoader:
-    """All ranks draw the same permutation and take turns in it, so that of a single rank has their rounds."""
+    """Return the loader, shuffled as by Lightning's distributed sampler.
+
+    All ranks draw the same permutation and take turns in it, so the sampler for a single rank has their rounds.
+    """
     sampler = _get_distributed_sampler(loader, True, 0, num_replicas=1, rank=0, seed=seed)
     return DataLoader(loader.dataset, loader.batch_size, sampler=sampler, drop_last=loader.drop_last)

@@ -134,7 +134,10 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> None:
-        """Fabric asks for these unless the script has said that a loader is not to be divided."""
+        """Return None, so that Fabric adds no sampler, and mark the next loader as one to be divided by rank.
+
+        Fabric reads this unless the script has said that a loader is not to be divided.
+        """
         self.__asks_for_sampler = True
 
     def __share_of(self, loader: DataLoader, rank: int, ranks: int) -> "RankShare":

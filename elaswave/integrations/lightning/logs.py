@@ -37,7 +37,7 @@ def update_role() -> bool:
 
 
 def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
-    """Ids of the runs that loggers have open, by tracker."""
+    """Return the ids of the runs that loggers have open, by tracker."""
     ids = [logger._run_id for logger in loggers if isinstance(logger, MLFlowLogger) and logger._run_id]
     return {trackers.MLFLOW: ids[0]} if ids else trackers.open_run_ids()
 
@@ -75,7 +75,7 @@ class Row(NamedTuple):
 
 
 class DirectRows:
-    """Rows that callbacks and scripts give to a logger themselves.
+    """The rows that callbacks and scripts give directly to a logger, kept in case the main worker fails.
 
     They may come within a batch, where nobody can wait for the main worker. So that one writes them through at once,
     and the others keep theirs until it has finished the batches of a further step.
@@ -99,7 +99,7 @@ class DirectRows:
 
     @contextmanager
     def awaited(self) -> Iterator[None]:
-        """For rows that the next main worker waits for, and logs itself if it must."""
+        """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""
         self._is_awaited = True
         try:
             yield
@@ -116,7 +116,10 @@ class DirectRows:
             _write_through(logger)
 
     def end_batches(self) -> None:
-        """The main worker has kept rows, too, if it began the step with a batch that it only checks."""
+        """Log the kept rows on the main worker, and set them aside on the others, after a step's batches.
+
+        The main worker has kept rows, too, if it began the step with a batch that it only checks.
+        """
         while self._kept and role.is_main():
             logger, metrics, step = self._kept.popleft()
             logger.log_metrics(metrics, step)
@@ -127,7 +130,10 @@ class DirectRows:
         self._earlier.clear()
 
     def log_kept(self) -> None:
-        """This worker has become the main one. Only a CSV file tells which rows the failed one has written."""
+        """Log the kept rows when this worker has become the main one, except those that are written already.
+
+        Only a CSV file tells which rows the failed worker has written.
+        """
         rows = [*self._earlier, *self._kept]
         self._earlier.clear()
         self._kept.clear()
@@ -158,7 +164,10 @@ def _csv_rows(logger: Any) -> list[dict[str, str]]:
 
 
 def logged_names(trainer: Any) -> dict[str, Any]:
-    """A metric is made when it is logged for the first time, and is in no checkpoint of the Trainer."""
+    """Return the names of the metrics that `self.log` has created in training and validation.
+
+    A metric is created when it is logged for the first time, and is in no checkpoint of the Trainer.
+    """
     loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}
 
@@ -168,7 +177,7 @@ def _reduction_in(options: Mapping[str, Any]) -> str:
 
 
 def _reduced(step: Step, name: str, options: Mapping[str, Any], workers: int) -> float:
-    """What the batches of a step have logged under a name."""
+    """Return what the batches of a step have logged under a name, reduced by its `reduce_fx`."""
     reduction = _reduction_in(options)
     if reduction == "sum":
         return step.total(name) / (1 if options.get("sync_dist") else workers)  # otherwise that of one rank
@@ -193,7 +202,10 @@ class StepLog:
         self._extremes = {}
 
     def log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
-        """Replaces the module's `log`."""
+        """Collect a value of `training_step` with the step, and pass other values on to Lightning.
+
+        This replaces the module's `log`.
+        """
         module = self._module
         if hasattr(value, "compute"):
             if module.training:
@@ -213,7 +225,10 @@ class StepLog:
         type(module).log(module, name, value, **options)
 
     def end_step(self, step: Step, *, is_abandoned: bool) -> None:
-        """The values of an abandoned step are NaN, but callbacks must find them."""
+        """Give Lightning the values that the step's batches have logged, each reduced to one.
+
+        The values of an abandoned step are NaN, but callbacks must find them.
+        """
         module = self._module
         before = module._current_fx_name
         module._current_fx_name = "training_step"

@@ -25,7 +25,10 @@ METRICS = {"callback_metrics", "logged_metrics", "progress_bar_metrics"}  # its 
 
 
 def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
-    """By name, the values of all ranks. One that only rank 0 has logged holds for all."""
+    """Return, by name, the values of all ranks for the metrics in which the ranks differ.
+
+    A value that only rank 0 has logged holds for all.
+    """
     values = {name: [numbers.get(name, first) for numbers in by_rank] for name, first in by_rank[0].items()}
     return {name: of_ranks for name, of_ranks in values.items() if len({*map(repr, of_ranks)}) > 1}
 
@@ -40,15 +43,18 @@ def steering_metrics(trainer: Any) -> Callable[[str | None], bool]:
 
 
 def _reads_metrics(hooks: object) -> bool:
+    """Return whether a method that isn't Lightning's own mentions one of the Trainer's `METRICS`."""
     kinds = (kind for kind in type(hooks).__mro__ if module_of(kind).partition(".")[0] not in lightning_names.PACKAGES)
     methods = (inspect.unwrap(part) for kind in kinds for part in vars(kind).values() if inspect.isfunction(part))
     return any(inspect.isfunction(method) and METRICS.intersection(method.__code__.co_names) for method in methods)
 
 
 class Monitors:
-    """Attributes:
-    values: of the last validation; see `differing`.
-    votes: those of the other ranks in the decision that a callback is about to reduce.
+    """The decisions of `EarlyStopping` and `ModelCheckpoint` for all ranks, made on each worker.
+
+    Attributes:
+        values: the metrics of the last validation in which the ranks differ; see `differing`.
+        votes: the other ranks' votes in the decision that a callback is about to reduce.
     """
 
     def __init__(self) -> None:
@@ -73,14 +79,17 @@ class Monitors:
             yield
 
     def _values_of_others(self, callback: Any, current: torch.Tensor) -> list[float]:
-        """Empty as long as all ranks have had the same."""
+        """Return the other ranks' values of a callback's metric; empty as long as all ranks have had the same."""
         values = self.values.get(callback.monitor, [])
         if values[:1] == [float(current)]:
             return values[1:]
         return [float(current)] * len(self._states.get(callback.state_key, ()))
 
     def _stops(self, callback: Any, current: torch.Tensor) -> tuple[bool, str | None]:
-        """Replaces `_evaluate_stopping_criteria`."""
+        """Return whether any rank would stop early, and rank 0's reason.
+
+        This replaces `_evaluate_stopping_criteria`.
+        """
         evaluate = type(callback)._evaluate_stopping_criteria
         votes = list[bool]()
         if values := self._values_of_others(callback, current):
@@ -92,7 +101,10 @@ class Monitors:
         return bool(should_stop or any(votes)), reason
 
     def _saves(self, callback: Any, trainer: Any, current: torch.Tensor | None = None) -> bool:
-        """Replaces `check_monitor_top_k`. A rank's state is its best scores in order, with the sign of a loss."""
+        """Return whether the score is among the best on all ranks, so that a checkpoint is saved.
+
+        This replaces `check_monitor_top_k`. A rank's state is its best scores in order, with the sign of a loss.
+        """
         check = partial(type(callback).check_monitor_top_k, callback, trainer, current)
         if current is None or callback.save_top_k < 1 or not (values := self._values_of_others(callback, current)):
             return check()
@@ -113,7 +125,10 @@ class Monitors:
 
 
 def _copy_with(callback: Any, state: Mapping[str, Any]) -> Any:
-    """A subclass may keep a history, which must not get the values of other ranks."""
+    """Return a copy of a callback that has this state, and its own lists, dicts and deques.
+
+    A subclass may keep a history, which must not get the values of other ranks.
+    """
     other = copy.copy(callback)
     for name, value in vars(callback).items():
         if isinstance(value, list | dict | deque):

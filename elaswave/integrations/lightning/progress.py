@@ -1,4 +1,4 @@
-"""Where Lightning's Trainer is, as a state that new workers get and that a repeated step begins with."""
+"""The position of Lightning's Trainer, as a state that new workers get and that a repeated step begins with."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -19,9 +19,10 @@ WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of 
 
 
 class Progress:
-    """Position of a Trainer as an object with a state: its counters, and what its checkpoints have of other objects.
+    """The position of a Trainer as an object with a state: its counters, and what checkpoints have of other objects.
 
-    `is_running`: the Trainer asks for the next step; before it runs, there is no state to share.
+    Attributes:
+        is_running: whether the Trainer has asked for a step. Before that, it has no state to share.
     """
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
@@ -66,7 +67,10 @@ class Progress:
 
     @world.without_barriers()
     def _reduced_checkpoint(self) -> dict[str, Any]:
-        """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
+        """Return a checkpoint of the Trainer without the parts that the job keeps itself.
+
+        It includes what the hooks of callbacks, module and data module add.
+        """
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         if self._is_sharded:
             del checkpoint["state_dict"]
@@ -85,7 +89,7 @@ class Progress:
         return {name: value for name, value in parts.items() if self._can_send(name, value)}
 
     def _can_send(self, name: str, value: Any) -> bool:
-        """Whether new workers can get a part of a checkpoint; otherwise they keep what their own script has set."""
+        """Return whether new workers can get a part of a checkpoint; if not, they keep what their script has set."""
         if "hyper_parameters" in name or "hparams" in name or name in self._unsendable_parts:
             return False
         try:

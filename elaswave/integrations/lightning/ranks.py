@@ -25,6 +25,8 @@ RECORDED_BYTES_MAX = 16 << 20
 
 
 class ValidationByRanks:
+    """Runs a Trainer's validation and test loops once for each rank, and shows rank 0's results to the Trainer."""
+
     def __init__(self, *, is_sharded: bool) -> None:
         self._is_sharded = is_sharded
         self.monitors = Monitors()
@@ -32,7 +34,7 @@ class ValidationByRanks:
 
     @property
     def present(self) -> Validation | None:
-        """While this worker runs it as some rank, perhaps not for the first time."""
+        """The validation that this worker is running as some rank, perhaps not for the first time; else None."""
         validation = self.validation
         return validation if validation is not None and validation.is_running else None
 
@@ -47,7 +49,7 @@ class ValidationByRanks:
 
     @torch.no_grad()
     def _run(self, loop: Any) -> list[dict[str, Any]]:
-        """Replaces the loop's `run`."""
+        """Run a validation or test for all ranks, and return rank 0's outputs. This replaces the loop's `run`."""
         loop.setup_data()
         if loop.skip:
             return []
@@ -69,7 +71,7 @@ class ValidationByRanks:
         return logged.outputs
 
     def _show(self, loop: Any, logged: Logged) -> None:
-        """To callbacks and loggers."""
+        """Give what a validation has logged to the callbacks and loggers."""
         trainer = loop.trainer
         connector = trainer._logger_connector
         for result in loop._results.values():
@@ -84,12 +86,14 @@ class ValidationByRanks:
 
 
 def _logged_outside(validation: Validation) -> Logged:
+    """Run a validation before or after a training, and return what it has logged."""
     rounds = Rounds(None)
     with rounds.shared_outside(model=validation.module):
         return _compute(validation, rounds)
 
 
 def _logged_in_training(validation: Validation, job: Job) -> Logged:
+    """Run a validation within a training, and return what it has logged. A replay takes that from the journal."""
     runtime = Runtime(job)
     if validation.is_sanity_check:
         with runtime.unrecorded():
@@ -107,6 +111,7 @@ def _logged_in_training(validation: Validation, job: Job) -> Logged:
 
 
 def _compute(validation: Validation, rounds: Rounds) -> Logged:
+    """Run a validation for all ranks, adopt rank 0's buffers, and return what rank 0 has logged."""
     validation.rounds = rounds
     results = rounds.compute_next(validation)
     own = validation.last_logged or validation.stand_in()  # later hooks need its variables, also without a rank
@@ -120,7 +125,10 @@ def _compute(validation: Validation, rounds: Rounds) -> Logged:
 
 
 def _adopt_buffers(module: torch.nn.Module, buffers: Mapping[str, torch.Tensor]) -> None:
-    """Those of rank 0, as DDP broadcasts them before the next batch. The job has put back each worker's own."""
+    """Give a module the buffers of rank 0, as DDP broadcasts them before the next batch.
+
+    The job has put back each worker's own buffers.
+    """
     present = dict(module.named_buffers())
     for name, value in buffers.items():
         own = present.get(name)

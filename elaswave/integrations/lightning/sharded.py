@@ -47,7 +47,7 @@ STEP_METHODS = ("training_step", "validation_step", "test_step", "predict_step")
 
 
 def _init_context(precision_context: AbstractContextManager[Any], *, is_empty: bool) -> ExitStack:
-    """A whole model is made on the host, or without memory; never on the device."""
+    """Return the context in which an unsharded model is created: on the host or meta device, never on the GPU."""
     contexts = ExitStack()
     if is_empty:
         contexts.enter_context(torch.device("meta"))
@@ -56,6 +56,8 @@ def _init_context(precision_context: AbstractContextManager[Any], *, is_empty: b
 
 
 class ShardedFabricStrategy(FabricStrategy):
+    """The elastic strategy for a Fabric whose model is sharded."""
+
     def __init__(self, asked: ShardingStrategy) -> None:
         check_script_state(None, is_sharded=True)
         super().__init__(job=job_for_sharded_models(seed_of_lightning()))
@@ -69,7 +71,7 @@ class ShardedFabricStrategy(FabricStrategy):
         return _init_context(self.precision.module_init_context(), is_empty=bool(empty_init))
 
     def module_to_device(self, module: Any) -> None:
-        """It goes there block by block."""
+        """Do nothing, as the module goes to the device block by block when it is sharded."""
 
     def setup_module(self, module: Any) -> Any:
         module = self._asked.shard(module, self.device_mesh, self.root_device)
@@ -110,7 +112,10 @@ class ShardedFabricStrategy(FabricStrategy):
 
 
 class ShardedTrainerStrategy(TrainerStrategy):
-    """Until `fit`, each worker has the whole model. From then on the job lasts as long as the script."""
+    """The elastic strategy for a Trainer whose model is sharded.
+
+    Until `fit`, each worker has the unsharded model. From then on the job lasts as long as the script.
+    """
 
     is_sharded = True
 
@@ -164,14 +169,17 @@ class ShardedTrainerStrategy(TrainerStrategy):
         return RepeatingStepLoader(self, dataloader) if isinstance(loader, StepLoader) else loader
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
-        """The batches come first: while it steps, an optimizer has shards in place of its parameters."""
+        """Compute the step's batches, and only then step the optimizer, without a closure.
+
+        While it steps, an optimizer has shards in place of its parameters.
+        """
         compute = partial(self.compute_batches, closure)
         loss = self.precision_plugin._wrap_closure(model or self.lightning_module, optimizer, compute)
         optimizer.step(**more)
         return loss
 
     def free_device(self) -> None:
-        """The shards stay there, as with Lightning's own strategies."""
+        """Tear down the plugins, but leave the shards on the device, as Lightning's own strategies do."""
         for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
             part.teardown()
 
@@ -217,7 +225,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
 
 
 class RepeatingStepLoader(StepLoader):
-    """Puts the Trainer back to where a step began, if the job offers that step again."""
+    """A `StepLoader` that puts the Trainer back to where a step began, if the job offers that step again."""
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         super().begin(steps, progress)
@@ -238,6 +246,7 @@ class RepeatingStepLoader(StepLoader):
         return step
 
     def _put_back(self, step: Step) -> bool:
+        """Put the Trainer back to the beginning of a step if it has begun that before, and return whether it has."""
         if step.number not in self._beginnings:
             return False
         assert self._progress is not None
@@ -247,7 +256,10 @@ class RepeatingStepLoader(StepLoader):
         return True
 
     def _repeat_first_hooks(self, step: Step) -> None:
-        """The job had opened the first step before these ran, so it has undone what the script did in them."""
+        """Run the script's hooks for the start of the training and of the epoch again.
+
+        The job had opened the first step before they ran, so it has undone what the script did in them.
+        """
         trainer = self._strategy.trainer
         module = trainer.lightning_module
         for hook in ("on_train_start", *(["on_train_epoch_start"] if step.batches.start == 0 else [])):
@@ -256,7 +268,10 @@ class RepeatingStepLoader(StepLoader):
             getattr(module, hook)()
 
     def _end_fit(self, fit: Any) -> None:
-        """Replaces the loop's `on_run_end`: only the job's next step tells whether the last one has counted."""
+        """Repeat the last steps if a failure has undone them, and then end the fit loop.
+
+        This replaces the loop's `on_run_end`: only the job's next step tells whether the last one has counted.
+        """
         while (step := self._step_behind_last()) is not None and self._put_back(step):
             self._first_step = step
             iter(fit._data_fetcher)
@@ -277,7 +292,10 @@ class RepeatingStepLoader(StepLoader):
 
 
 def _undo_of(trainer: Any) -> Undo:
-    """Of Lightning's own objects, what a step changes besides its counters; the job undoes those of the script."""
+    """Return an `Undo` for what a step changes in Lightning's own objects, besides the counters.
+
+    The job undoes the changes to the script's objects.
+    """
     loop = trainer.fit_loop.epoch_loop
     built_in = [callback for callback in trainer.callbacks if not _is_of_script(callback)]
     deciding = [callback for callback in built_in if not isinstance(callback, ProgressBar)]
@@ -290,7 +308,10 @@ def _is_of_script(callback: Any) -> bool:
 
 
 def _gather_weights_for(module: Any, name: str) -> None:
-    """Lightning calls this method, and not the module. One that the script lacks must stay as it is."""
+    """Let FSDP gather the weights for a step method, as Lightning calls that method, and not the module.
+
+    A method that the script doesn't override must stay as it is.
+    """
     if is_overridden(name, module):
         register_fsdp_forward_method(module, name)
 
@@ -308,7 +329,7 @@ def _model_among(owners: Owners) -> torch.nn.Module:
 
 
 def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners, rest: Mapping[str, Any]) -> None:
-    """The files of Lightning's sharded checkpoint; they get their place when all are complete."""
+    """Write a sharded checkpoint in Lightning's layout, and move its files into place when all are complete."""
     folder = folder.resolve()
     name = f"{updates.UNFINISHED_PREFIX}{zlib.crc32(os.fsencode(folder.name)):08x}"
     is_beside = not folder.is_mount() and storage.renames(folder.parent)

@@ -34,12 +34,12 @@ MESH_DIMENSIONS = ("data_parallel", "tensor_parallel")
 
 @dataclass(frozen=True, kw_only=True)
 class ShardingStrategy:
-    """What a strategy of Lightning has asked for.
+    """The sharding that a strategy of Lightning has asked for.
 
     Attributes:
-        recomputed: which modules compute their activations again in the backward pass.
-        is_by_script: the script calls `fully_shard` itself, with the mesh of a `ModelParallelStrategy`.
-        parallelize: the function in which a script of Fabric does so.
+        recomputed: selects the modules that compute their activations again in the backward pass.
+        is_by_script: whether the script calls `fully_shard` itself, with the mesh of a `ModelParallelStrategy`.
+        parallelize: the function in which a script of Fabric calls `fully_shard`.
     """
 
     sharding: Sharding
@@ -60,7 +60,10 @@ class ShardingStrategy:
     def shard(
         self, module: nn.Module, mesh: DeviceMesh, device: torch.device, optimizers: Iterable[Any] = ()
     ) -> nn.Module:
-        """A module on the meta device gets its memory, and `reset_parameters` is called."""
+        """Shard a module as the strategy asks, and return it.
+
+        A module on the meta device gets its memory, and `reset_parameters` is called.
+        """
         if isinstance(module, FSDPModule) and not self.is_by_script:
             return module
         if self.parallelize is not None:
@@ -79,14 +82,17 @@ class ShardingStrategy:
 
 
 def _move_unsharded(module: nn.Module, device: torch.device) -> None:
-    """`Module.to` would replace the sharded parameters, too."""
+    """Move a module's unsharded tensors to the device; `Module.to` would replace the sharded parameters, too."""
     for tensor in (*module.parameters(), *module.buffers()):
         if not isinstance(tensor, DTensor):
             tensor.data = tensor.data.to(device)
 
 
 def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
-    """Raises ConfigError for what can't be carried out; `precision`: the argument of the Trainer or of Fabric."""
+    """Return the sharding that a strategy of Lightning asks for. `precision` is the Trainer's or Fabric's.
+
+    Raises ConfigError for what can't be carried out.
+    """
     if str(precision).startswith("16"):
         raise NotElastic("precision", precision, *FP16_REFUSAL)
     if isinstance(strategy, str) and strategy in BY_NAME:
@@ -127,7 +133,10 @@ def _read_recomputed(auto_wrap_policy: Any = None, check_fn: Any = None) -> fsdp
 
 
 def _read_model_parallel(strategy: Any) -> ShardingStrategy:
-    """By default, Lightning gives the devices of a node to tensor parallelism."""
+    """Return the sharding of a `ModelParallelStrategy`. Raises NotElastic if it has tensor parallelism.
+
+    By default, Lightning gives the devices of a node to tensor parallelism.
+    """
     partners = strategy._tensor_parallel_size
     is_data_parallel = partners == 1 or (
         partners == "auto" and strategy._data_parallel_size == launched.initial_workers()

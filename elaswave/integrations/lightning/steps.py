@@ -34,7 +34,7 @@ class StepLoader:
 
     @property
     def dataset(self) -> Any:
-        """For scripts that ask the Trainer's loader for it."""
+        """The data set of the script's loader, for scripts that ask the Trainer's loader for it."""
         return self.loader.dataset
 
     def __len__(self) -> int:
@@ -74,12 +74,15 @@ class StepLoader:
             self._progress.compare_weights(self._strategy.job)
 
     def finish_loop(self) -> None:
-        """The last step of an epoch counts now. If a hook has ended the epoch early, the rest of it is left out."""
+        """End the job's loop over an epoch, which commits its last step.
+
+        If a hook has ended the epoch early, the rest of it is left out.
+        """
         next(self._steps, None)
         self._steps = iter(())
 
     def end(self) -> None:
-        """The training is over: leave the loop, as the job may have further ones."""
+        """Leave the job's loop when the training is over, as the job may have further loops."""
         self.compare_weights()
         self._steps = iter(())
 
@@ -89,4 +92,4 @@ class StepLoader:
         return sizes | {step_size.KEY: self._strategy.step_size.kept} | self._strategy.runtime.state() | monitors
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Does nothing: the strategy has read it before."""
+        """Do nothing, as the strategy has read this state before."""

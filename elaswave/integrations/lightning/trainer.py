@@ -108,7 +108,10 @@ def refuse_inelastic_options(trainer: Any, module: Any) -> None:
 
 
 def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
-    """Call this when `configure_model` has run. Without such layers the option changes nothing."""
+    """Raise NotElastic if `sync_batchnorm` is set and the module has batch normalization layers.
+
+    Call this when `configure_model` has run. Without such layers the option changes nothing.
+    """
     names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
     if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
         reason = f"would normalize {name} over all ranks"
@@ -117,7 +120,10 @@ def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
 
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
-    """As an argument of `Job.steps`; in epochs where possible, as those before a resume may have had more steps."""
+    """Return the length of the training as a keyword argument of `Job.steps`.
+
+    It is in epochs where possible, as the epochs before a resume may have had more steps.
+    """
     max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
     if (trainer.max_epochs or -1) < 0 or max_steps <= trainer.max_epochs * epoch.steps:
         return {"steps": max_steps}
@@ -125,7 +131,11 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
 
 
 class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
-    """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
+    """A strategy that makes Lightning's Trainer elastic.
+
+    Args:
+        job: the job to train in; by default a new one, which ends with `fit`.
+    """
 
     is_sharded = False
     has_one_device = False  # as the script has asked; under torchrun, such a Trainer evaluates in one process
@@ -173,7 +183,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return self.__step is not None and not self.runtime.step_is_logged
 
     def __take_over(self) -> None:
-        """The main worker was lost, and this one is its successor."""
+        """Continue the logs on this worker, which succeeds the failed main worker."""
         update_role()
         share_log_folders(self.trainer.loggers, is_main=False)
         take_over_logs(self.trainer.loggers, self.runtime.trackers.run_ids)
@@ -181,7 +191,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        """A running Trainer doesn't wait for the main worker: it asks at every batch, and writes no files itself."""
+        """Whether this is the main worker, which logs and writes.
+
+        A running Trainer doesn't wait for the main worker here: it asks at every batch, and writes no files itself.
+        """
         if self.by_ranks.present is not None:
             return (role.claim_main_task() if role.is_script_asking() else role.is_main()) and world.rank == 0
         is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
@@ -191,7 +204,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     @property
     def is_distributed(self) -> bool:
-        """Lightning asks whether `self.log` is to reduce. Elsewhere the job does that, and shares out the batches."""
+        """Whether Lightning is to reduce the values of `self.log`, which it does only in a validation by ranks.
+
+        Elsewhere the job reduces them, and shares out the batches.
+        """
         return self.by_ranks.present is not None
 
     @property
@@ -227,7 +243,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             share_log_folders(self.trainer.loggers, is_main=role.is_main())
 
     def __divide_prediction(self) -> None:
-        """A sharded model needs all workers for each batch. Programs that name this strategy expect all results."""
+        """Divide the data of `predict` among the workers, for an unedited script outside of a training.
+
+        A sharded model needs all workers for each batch. Programs that name this strategy expect all results.
+        """
         is_distributed = self.trainer._accelerator_connector.use_distributed_sampler and world.size > 1
         if is_distributed and launched.unedited_script and launched.is_launcher_hidden() and role.job is None:
             self.__prediction = DividedPrediction()
@@ -241,12 +260,18 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     @property
     def __evaluates_by_ranks(self) -> bool:
-        """Programs that name this strategy expect each sample once, and logged values over all of them."""
+        """Whether each rank validates and tests its own share, as it does in an unedited script.
+
+        Programs that name this strategy expect each sample once, and logged values over all samples.
+        """
         is_alone = self.has_one_device and self.job is None
         return bool(launched.unedited_script) and world.job_size > 1 and not is_alone
 
     def on_validation_start(self) -> None:
-        """Without ranks every worker has all batches, up to the hooks at their end."""
+        """Show a world of one process until the validation ends, unless each rank validates its own share.
+
+        Every worker then has all batches, up to the hooks at their end.
+        """
         if not self.__evaluates_by_ranks:
             self.__evaluation.enter_context(world.alone())
 
@@ -257,7 +282,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     on_test_end = on_validation_end
 
     def __prepare_data(self) -> None:
-        """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
+        """Run `prepare_data` in one process of each machine, or in one of all, in place of the Trainer's call."""
         connector = self.trainer._data_connector
         modules = (self.lightning_module, self.trainer.datamodule)
         is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
@@ -266,7 +291,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
                 type(connector).prepare_data(connector)
 
     def __log_metrics(self, *args: Any, **more: Any) -> None:
-        """Replaces the call that gives numbers to the loggers: if the main worker fails in it, the next one logs."""
+        """Give numbers to the loggers in place of Lightning's call; if the main worker fails, the next one logs."""
         connector = self.trainer._logger_connector
         if self.trainer.loggers:
             role.claim_main_task(do_all_wait=False)
@@ -276,7 +301,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         role.pass_barrier()
 
     def setup(self, trainer: Any) -> None:
-        """A run keeps the size of its steps, on which schedules depend that the module makes here."""
+        """Adopt a checkpoint's world size, step size and tracker runs, and then set up the Trainer.
+
+        A run keeps the size of its steps, on which the schedules depend that the module creates here.
+        """
         checkpoint = trainer._checkpoint_connector._loaded_checkpoint
         states = checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
         for saved in (state for state in states if "workers" in state):
@@ -308,7 +336,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             self.options.count_steps()
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
-        """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
+        """Serve a barrier, and at the one named "run-stage" of `fit`, enter the job together with the others.
+
+        Lightning calls that barrier when all is restored and the Trainer is about to run.
+        """
         world.framework_barrier(name)
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
@@ -391,7 +422,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         update_role()
 
     def end_epoch(self) -> None:
-        """The Trainer asks for the first batch of the next one."""
+        """Check that the workers' callbacks hold the same weights, and begin a new loop if loaders are reloaded.
+
+        This is called when the Trainer asks for the first batch of the next epoch.
+        """
         self.__loader.compare_weights()
         if self.reloads:
             self.__loader.finish_loop()
@@ -478,7 +512,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return self.batch_to_device(batch, dataloader_idx=0)
 
     def evaluate(self, batches: Iterator[Any]) -> Iterator[Any]:
-        """All batches of a validation; every worker computes some of the forward passes."""
+        """Iterate over all batches of a validation; every worker computes some of the forward passes."""
         all_take_part = not self.trainer.sanity_checking  # a new worker does the sanity check alone
         self.__outputs = SharedOutputs(
             self.job, callable_modules(self.lightning_module), self.__prepare_batch, all_take_part=all_take_part
@@ -525,7 +559,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
-        """The main worker's value, such as whether a file exists, or time is up."""
+        """Return the main worker's value, such as whether a file exists, or time is up.
+
+        The script's own calls, and those in a validation by ranks, may name another `src`.
+        """
         if self.by_ranks.present is not None:
             return world.broadcast("strategy.broadcast", obj, src)
         is_between_batches = self.job is not None and self.runtime.is_between_batches
@@ -537,12 +574,18 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
 
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        """Lightning itself reduces the lengths of loaders, which are the same on all workers."""
+        """Reduce a tensor over the ranks if the script asks, or within a validation by ranks.
+
+        Elsewhere Lightning itself reduces the lengths of loaders, which are the same on all workers.
+        """
         is_reduced = self.by_ranks.present is not None or is_script_calling()
         return self.all_reduce(tensor, group, reduce_op) if is_reduced else tensor
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        """Lightning's own callbacks decide on every worker for all ranks, or by the files of the main one."""
+        """Return whether all ranks, or any, have decided for something.
+
+        Lightning's own callbacks decide on every worker for all ranks, or by the files of the main worker.
+        """
         monitors = self.by_ranks.monitors
         combine = min if all else max
         is_in_round = self.by_ranks.present is not None
@@ -553,7 +596,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return combine(world.gather("reduce_boolean_decision", bool(decision)))
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
-        """The main worker writes for all; if it is lost meanwhile, the next one does."""
+        """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
         self.__write_on_main(
             lambda: self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         )
@@ -578,7 +621,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
 
 def shared_loader(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
-    """A validation loader whose batches the job's workers share; otherwise like the script's own."""
+    """Return a copy of a validation loader for whose batches the job's workers share the forward passes."""
     kind = type(loader)
     shared = copy.copy(loader)
     shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda self: strategy.evaluate(kind.__iter__(self))})

@@ -17,7 +17,10 @@ OF_RANKS = "elaswave_loaders"  # the attribute by which a rank's loader knows th
 
 
 class RankLoaders:
-    """Makes each when it is first needed: a worker has only that of its own rank until another worker fails."""
+    """The validation loaders of all ranks, each created when it is first needed.
+
+    A worker has only that of its own rank until another worker fails.
+    """
 
     def __init__(self, trainer: Any, given: DataLoader, ranks: int) -> None:
         self.given = given
@@ -46,7 +49,7 @@ class RankLoaders:
 
 
 def divided(trainer: Any, loader: Any, rank: int, ranks: int) -> Any:
-    """The loader itself if DDP wouldn't divide it by a sampler."""
+    """Return a rank's loader with a distributed sampler; the loader itself if DDP wouldn't divide it."""
     if is_divided(loader):  # Lightning has put it into the script's CombinedLoader before
         loader = getattr(loader, OF_RANKS).given
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
@@ -66,7 +69,7 @@ def is_divided(loader: Any) -> bool:
 
 
 def loader_of_rank(loader: Any, rank: int) -> Any:
-    """`loader` is the one that Lightning has set up, and whose processes it seeds."""
+    """Return another rank's version of `loader`, which Lightning has set up, and whose processes it seeds."""
     if not is_divided(loader):
         return loader
     of_rank = getattr(loader, OF_RANKS).of(rank)

@@ -39,11 +39,12 @@ OTHER_WEIGHTS = (
 
 
 class Logged(NamedTuple):
-    """By a rank's validation.
+    """The outputs and logged values of a rank's validation.
 
     Attributes:
-        rows: each has metrics and a step; and the index of a logger, if the script has given it to that one itself.
-        by_rank: see `monitors.differing`.
+        rows: the rows for the loggers. Each has metrics and a step, and also a logger's index if the script has given
+            the row directly to that logger.
+        by_rank: the values of all ranks for the metrics in which they differ; see `monitors.differing`.
     """
 
     outputs: list[dict[str, Any]]
@@ -55,7 +56,13 @@ class Logged(NamedTuple):
 
 
 class RankResult(NamedTuple):
-    """`numbers`: what callbacks may monitor. Only rank 0 sends what it has `logged`, and its changed `buffers`."""
+    """What a rank sends to the others after its validation.
+
+    Attributes:
+        numbers: the metrics that callbacks may monitor.
+        logged: the fields of its `Logged`; only rank 0 sends them.
+        buffers: the buffers that the validation has changed; only rank 0 sends them.
+    """
 
     numbers: Mapping[str, float]
     logged: Sequence[Any]
@@ -63,13 +70,13 @@ class RankResult(NamedTuple):
 
 
 class Validation:
-    """A `Round`.
+    """One validation or test of Lightning as a `Round`, in which a rank's whole loop counts as its batch.
 
     Attributes:
-        rounds: those that compute it; None for a stand-in.
-        is_running: the script's hooks run as those of some rank.
+        rounds: the `Rounds` that compute this validation; None for a stand-in.
+        is_running: whether the script's hooks are running as those of some rank.
         deferred: writes that this worker's own rank has asked for, and that wait until the round counts.
-        last_logged: by any rank, on this worker.
+        last_logged: what this worker has logged in its latest run, as any rank.
     """
 
     def __init__(self, loop: Any) -> None:
@@ -86,20 +93,26 @@ class Validation:
         self._may_meet_successor = world.job_in_training is not None and not self.is_sanity_check
 
     def write_when_certain(self, write: Callable[[], None]) -> None:
-        """A checkpoint must not be replaced on account of a guess."""
+        """Call `write` at once, or defer it if a collective's result may have been a guess.
+
+        A checkpoint must not be replaced on account of a guess.
+        """
         if self.rounds is None or self.rounds.has_guessed:
             self.deferred.append(write)
         else:
             write()
 
     def meet_successor(self) -> None:
-        """If the main worker's tasks need a successor, that runs this validation for real, beside the survivors."""
+        """Hand the state to the main worker's successor, if its tasks need one; at most once in a validation.
+
+        The successor then runs this validation for real, beside the survivors.
+        """
         if self._may_meet_successor:
             self._may_meet_successor = False
             role.pass_point("a validation")
 
     def stand_in(self) -> Logged:
-        """Its collectives repeat this worker's values."""
+        """Run this rank's validation alone, with collectives that repeat this worker's values for every rank."""
         size = world.job_size
         rank = world.rank % size
         with world.as_rank(ImitatedRank(rank, lambda _, value: [value] * size)):
@@ -113,6 +126,7 @@ class Validation:
         return undo
 
     def compute(self, rank: int, before_work: BeforeWork) -> list[Any]:
+        """Run the validation as a rank, and return the fields of its `RankResult`."""
         self._begin(rank)
         metrics = dict(self._trainer._logger_connector._callback_metrics)
         buffers = {name: (buffer, _version_of(buffer)) for name, buffer in self.module.named_buffers()}
@@ -132,6 +146,7 @@ class Validation:
         return [*RankResult(numbers, [*logged], changed)]
 
     def _begin(self, rank: int) -> None:
+        """Prepare a run as a rank: undo the run before it, if any, and check that the weights are the same."""
         assert self.rounds is not None
         assert self._return_to_start is not None
         if self._first_weights is None:
@@ -173,7 +188,7 @@ class Validation:
 
     @contextmanager
     def _keeping(self, rows: list[Any]) -> Iterator[None]:
-        """Loggers get these when the round counts."""
+        """Collect the loggers' rows in `rows` in this context; the loggers get them when the round counts."""
         loggers = self._trainer.loggers
 
         def keep(metrics: Mapping[str, Any], step: int | None = None) -> None:
@@ -195,7 +210,7 @@ class Validation:
 
 
 def _skip() -> None:
-    """This runs once, around the round."""
+    """Do nothing, in place of a method of the loop that runs only once, around the round."""
 
 
 def _version_of(tensor: torch.Tensor) -> int:
@@ -203,7 +218,7 @@ def _version_of(tensor: torch.Tensor) -> int:
 
 
 def _samples_of_weights(module: nn.Module) -> list[tuple[nn.Parameter, torch.Tensor]]:
-    """A copy of all would not fit."""
+    """Return each trained weight with a copy of its first element, as a copy of all elements would not fit."""
     weights = (weight for weight in module.parameters() if type(weight) is nn.Parameter and weight.requires_grad)
     return [(weight, _first_of(weight).clone()) for weight in weights if weight.numel() and not weight.is_meta]
 
@@ -213,14 +228,17 @@ def _first_of(weight: torch.Tensor) -> torch.Tensor:
 
 
 def _check_same_weights(samples: Sequence[tuple[nn.Parameter, torch.Tensor]]) -> None:
-    """Averaged ones differ nearly everywhere; a single layer may renormalize its own."""
+    """Raise LaunchError if more than half of the sampled weights have changed.
+
+    Averaged weights differ nearly everywhere, while a single layer may renormalize its own.
+    """
     same = sum(torch.allclose(_first_of(weight), before, 0, 0, equal_nan=True) for weight, before in samples)
     if 2 * same < len(samples):
         raise LaunchError(OTHER_WEIGHTS)
 
 
 def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
-    """Returns what puts back the script's objects, and what Lightning has counted and logged."""
+    """Return a function that puts back the script's objects, and what Lightning has counted and logged."""
     trainer = loop.trainer
     module = trainer.lightning_module
     callbacks = [vars(callback) for callback in trainer.callbacks if not _is_of_lightning(callback)]

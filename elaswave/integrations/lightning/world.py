@@ -13,12 +13,15 @@ from elaswave.integrations.lightning.package import RunningStage, _get_distribut
 
 
 def claim_global_rank() -> int:
-    """Lightning itself seeds the processes of a loader by it, and batches must not depend on their worker."""
+    """Return the global rank if the script asks, and 0 if Lightning does.
+
+    Lightning seeds the processes of a loader by the rank, and batches must not depend on their worker.
+    """
     return world.claim_rank() if role.is_script_asking() else 0
 
 
 class InWorld:
-    """Comes first among the bases of a strategy."""
+    """A mixin that gives a strategy the size, ranks and collectives of `world`; put it first among the bases."""
 
     world_size: Any = answered_by(lambda: world.size)
     global_rank: Any = answered_by(claim_global_rank)
@@ -40,7 +43,7 @@ class InWorld:
 
 
 class DividedPrediction:
-    """`Trainer.predict` gives each worker that is there a part of the data, as DDP gives each rank."""
+    """The division of the data of `Trainer.predict` among the present workers, as DDP divides it among ranks."""
 
     def __init__(self) -> None:
         self._ranks = world.ranks_present("Trainer.predict")
