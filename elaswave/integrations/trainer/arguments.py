@@ -23,7 +23,7 @@ REFUSED: dict[str, tuple[Callable[[Any], Any], str, str]] = {
     ),
     "use_adaptive_entropy": (bool, "each worker would adapt to its own batches", "give a fixed entropy_coef"),  # of TRL
 }
-"""By training argument: whether a value is refused, why, and what to do instead."""
+"""The training arguments that may be refused, each with a test of its value, the reason, and what to do instead."""
 
 
 def check_arguments(args: Any) -> None:
@@ -51,7 +51,10 @@ def check_arguments(args: Any) -> None:
 
 
 def check_assigned_methods() -> None:
-    """What a library has assigned to the Trainer's class runs within the elastic methods, if these call their base."""
+    """Move methods that a library has assigned to the elastic Trainer's class to the plain class.
+
+    They then run within the elastic methods, if these call their base. Raises NotElastic if `_run_epoch` was assigned.
+    """
     if "_run_epoch" in move_assigned_methods():
         reason = "would replace the elastic loop"
         raise NotElastic("Trainer._run_epoch", "assigned", reason, "change training_step, or use a callback")

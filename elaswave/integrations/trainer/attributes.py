@@ -14,7 +14,7 @@ MARKED_DEPTH = 4
 
 @contextmanager
 def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """In this context an object has these attributes."""
+    """Give an object these attributes in this context, and restore its own afterwards."""
     before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
     vars(owner).update(attributes)
     try:
@@ -26,7 +26,7 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
 
 
 def mark_attributes(owner: Any) -> Callable[[], None]:
-    """Returns what undoes later assignments to an object's attributes and dicts, and additions to its lists."""
+    """Return a function that undoes later assignments to an object's attributes and dicts, and appends to lists."""
     undos = [*_undos_for(vars(owner), MARKED_DEPTH)]
 
     def undo_all() -> None:

@@ -1,4 +1,4 @@
-"""Which of a Trainer's checkpoints are complete, and the folder in them with the shards of a sharded model."""
+"""Tells which of a Trainer's checkpoints are complete, and finds the folder in them with a model's shards."""
 
 import json
 import os
@@ -16,7 +16,10 @@ from elaswave.errors import NotElastic
 from elaswave.state.checkpoint import folders, remote
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
-"""By this prefix the plain Trainer refuses the checkpoint; otherwise it would resume without the optimizer's state."""
+"""The folder in a checkpoint that has the shards.
+
+Its prefix makes the plain Trainer refuse the checkpoint; otherwise that would resume without the optimizer's state.
+"""
 FOREIGN_SHARDS = ("global_step*", "optimizer_0", "optimizer.bin")
 UNFINISHED = ".step-*"  # see `folders.unfinished_path`
 WRITING_MARK = ".elaswave-unfinished"  # an empty folder, which uploads leave out
@@ -28,7 +31,10 @@ def shards_in(checkpoint: str | os.PathLike[str] | None) -> Path | None:
 
 @contextmanager
 def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Iterator[None]:
-    """The Trainer writes in place, perhaps over the files of another run. Its state is the last file."""
+    """Mark a checkpoint as unfinished while the Trainer writes its own files in this context.
+
+    The Trainer writes in place, perhaps over the files of another run. Its state is the last file.
+    """
     (checkpoint / WRITING_MARK).mkdir(parents=True, exist_ok=True)
     (checkpoint / TRAINER_STATE_NAME).unlink(missing_ok=True)
     if not has_shards:
@@ -40,7 +46,10 @@ def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Iterator[None]:
 
 
 def mark_unfinished(checkpoint: Path, run: str) -> None:
-    """Before the Trainer writes its own files; the mark counts until all shards are complete."""
+    """Mark a checkpoint as unfinished until all its shards are complete, and remove another run's shards.
+
+    Call this before the Trainer writes its own files.
+    """
     mark = folders.unfinished_path(checkpoint, 0, "0") / "mark"  # a bucket keeps no empty folder
     if not mark.exists():
         remote.write_bytes(mark, b"")
@@ -78,7 +87,10 @@ def _lacks_shards(checkpoint: Path) -> bool:
 
 
 def _refuse_foreign_shards(checkpoint: Path) -> None:
-    """Without DeepSpeed or its own FSDP, the Trainer would skip these, and begin with a new optimizer."""
+    """Raise NotElastic if a checkpoint has its optimizer's state in a format of DeepSpeed or Accelerate.
+
+    Without DeepSpeed or its own FSDP, the Trainer would skip those files, and begin with a new optimizer.
+    """
     foreign = next((path for pattern in FOREIGN_SHARDS for path in checkpoint.glob(pattern)), None)
     if foreign is not None:
         reason = f"has the optimizer's state in {foreign.name}, a format of DeepSpeed or Accelerate"
@@ -87,7 +99,7 @@ def _refuse_foreign_shards(checkpoint: Path) -> None:
 
 
 def finished_checkpoint(wanted: Any, output_dir: str) -> Any:
-    """The argument `resume_from_checkpoint`, or the newest earlier checkpoint if that one was never completed.
+    """Return `resume_from_checkpoint` as given, or the newest earlier checkpoint if that one is incomplete.
 
     Scripts choose the last one by its name, and a job that is restarted automatically must not fail at it for ever.
     """

@@ -17,9 +17,11 @@ OWN_LOSS = "a loss that ignores num_items_in_batch is not weighted by tokens"
 
 
 class EpochData:
-    """Attributes:
-    loader: torch's, whose batches the job shares out.
-    limit: the batches of an epoch, if some are left out.
+    """The training data of a Trainer, as the job shares it out in each epoch.
+
+    Attributes:
+        loader: the underlying loader of torch, whose batches the job shares out.
+        limit: the number of batches in an epoch if some are left out; otherwise None.
     """
 
     def __init__(self, prepared: Any, workers: int, group_size: int) -> None:
@@ -33,16 +35,20 @@ class EpochData:
         self.limit = data_parallel.limit_by_batches(self.loader, self._data_ranks) if is_known else None
 
     def as_counted(self) -> Any:
-        """The loader by whose length the Trainer counts its steps."""
+        """Return the loader by whose length the Trainer counts its steps."""
         return self._prepared if self.limit is None else _Shortened(self._prepared, self.limit)
 
     def seed_sampler(self, args: Any) -> None:
-        """By default it has torch's last seed, which a new worker lacks."""
+        """Seed the random sampler with `args.seed`, unless the arguments have a `data_seed`.
+
+        By default the sampler has torch's last seed, which a new worker lacks.
+        """
         sampler = getattr(getattr(self.loader, "batch_sampler", None), "sampler", None)
         if isinstance(sampler, SeedableRandomSampler) and args.data_seed is None:
             sampler.initial_seed = args.seed
 
     def corrections(self, args: Any, kept_size: Sequence[int] | None) -> Corrections:
+        """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
         changes = [] if self.limit is None else [f"{data_parallel.DROPS_ROUND}, so the training may have fewer steps"]
         if self._workers > 1 and not args.average_tokens_across_devices:
             changes.append(OWN_TOKENS)
@@ -64,14 +70,17 @@ class EpochData:
 
 
 class WholeLoader(DataLoaderShard):
-    """Gives every worker all batches."""
+    """A prepared loader that gives every worker all batches."""
 
     def __iter__(self) -> Generator[Any, None, None]:
         return world.evaluate(super().__iter__())
 
 
 def prepare_whole(prepare: Callable[..., Any], *args: Any, **more: Any) -> Any:
-    """Replaces `prepare_data_loader` of a Trainer's accelerator, as the job shares out the batches."""
+    """Prepare a loader without dividing it by rank, as the job shares out the batches.
+
+    This replaces `prepare_data_loader` of a Trainer's accelerator.
+    """
     with world.alone():
         loader = prepare(*args, **more)
     if type(loader) is DataLoaderShard:
@@ -92,6 +101,9 @@ class _Shortened:
 
 
 def position_without_skip(saved: Mapping[str, Any] | None, step: int, per_epoch: int, seed: int) -> dict[str, Any]:
-    """With `ignore_data_skip`, a resumed training begins its epoch again. A stock checkpoint has no position."""
+    """Return the position at the start of the saved epoch, where `ignore_data_skip` resumes a training.
+
+    A stock checkpoint has no position, so `saved` may be None.
+    """
     position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, **corrections.marks(0)}
     return {**position, "place": (step // per_epoch, 0), "stream": None}

@@ -27,16 +27,17 @@ PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journ
 PADDING = -100  # as in the Trainer's loop
 
 PlainLoop = Callable[[Any], Any]
-"""The Trainer's own evaluation of a loader."""
+"""A function that runs the Trainer's own evaluation loop over a loader."""
 
 
 class Generation(NamedTuple):
-    """Of a trainer that generates, so that the forward passes of its batches differ in number.
+    """What an evaluation needs for a trainer that generates, whose batches differ in their number of forward passes.
 
     Attributes:
-        find_servers: returns the pool that it generates with, or None.
-        as_sent: see `Rounds`.
-        combine: if each batch is computed as by a single process, makes a round's metrics of those of its ranks.
+        find_servers: returns the pool of servers that the trainer generates with, or None.
+        as_sent: converts a value that a rank gives to a collective; see `Rounds`.
+        combine: makes a round's metrics from those of its ranks, if each batch is computed as by a single process;
+            otherwise None.
     """
 
     find_servers: Callable[[], Any]
@@ -47,7 +48,10 @@ class Generation(NamedTuple):
 def evaluate(
     trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop, generation: Generation | None
 ) -> Any:
-    """The output of `plain_loop` on all ranks. In a training the workers share it, and a replay has the journal's."""
+    """Run an evaluation for all ranks, and return the output of `plain_loop`.
+
+    In a training the workers share the batches, and a replay takes the output from the journal.
+    """
     if job is None or not Runtime(job).is_between_batches:
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     output = None
@@ -72,7 +76,7 @@ def evaluate(
 
 
 class Prediction(NamedTuple):
-    """Of one rank's batch; `metrics` are those that TRL has collected."""
+    """The outputs of one rank's batch; `metrics` are those that TRL has collected."""
 
     loss: Any
     logits: Any
@@ -82,7 +86,10 @@ class Prediction(NamedTuple):
 
 
 class RoundLosses(NamedTuple):
-    """For the Trainer's loop, which repeats a rank's loss for each of its samples before it gathers them."""
+    """The losses of all ranks in a round, which stand for one loss in the Trainer's loop.
+
+    That loop repeats a rank's loss for each of its samples before it gathers them.
+    """
 
     by_rank: Sequence[torch.Tensor]
 
@@ -91,7 +98,7 @@ class RoundLosses(NamedTuple):
 
 
 class _Evaluation:
-    """`weights` returns the context of each batch."""
+    """One evaluation of a Trainer, computed as a `Round`. `weights` returns the context in which each batch runs."""
 
     def __init__(
         self,
@@ -128,7 +135,7 @@ class _Evaluation:
             raise
 
     def _predict_round(self, model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
-        """Replaces `prediction_step`."""
+        """Return the losses, logits and labels of all ranks in the next round. This replaces `prediction_step`."""
         trainer = self._trainer
         self._predict = lambda batch: self._plain_predict(model, batch, loss_only, ignore_keys=ignore_keys)
         if trainer.args.batch_eval_metrics and self._rounds.may_be_abandoned and not self._computed:
@@ -150,11 +157,15 @@ class _Evaluation:
         return [Prediction(*result) for result in results]
 
     def _compute_all_rounds(self) -> None:
-        """A `compute_metrics` that counts round by round must get no part of an evaluation that is repeated."""
+        """Compute all rounds before the Trainer's loop gets the first.
+
+        A `compute_metrics` that counts round by round must get no part of an evaluation that is repeated.
+        """
         with replaced(self, loader=copy.copy(self.loader)):
             self._computed.extend(self._compute_round() for _ in self.loader)
 
     def _gathered(self, parts: Sequence[Any]) -> Any:
+        """Concatenate the outputs of the ranks with padding, as the Trainer's gather would."""
         if len(parts) == 1 or parts[0] is None:
             return parts[0]
         if self._trainer.args.eval_use_gather_object and isinstance(parts[0], list):
@@ -168,6 +179,7 @@ class _Evaluation:
         return mark_attributes(self._trainer)
 
     def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...] | None:
+        """Return the fields of the `Prediction` for a rank's batch; None if the step is abandoned."""
         trainer = self._trainer
         lists = metric_lists(trainer, "eval")
         earlier_lists = dict(lists)
@@ -192,7 +204,10 @@ class _Evaluation:
             lists.update(earlier_lists)
 
     def _predict_batch(self, rank: int) -> tuple[Any, ...]:
-        """Logits are processed before they are sent."""
+        """Return the loss, logits, labels and main input of a rank's batch.
+
+        `preprocess_logits_for_metrics` is applied here, before the logits are sent.
+        """
         trainer = self._trainer
         batch = self.loader.batch_of(rank)
         if (device := getattr(self.loader, "device", None)) is not None:

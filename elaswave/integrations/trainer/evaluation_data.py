@@ -27,7 +27,12 @@ UNDIVIDED = (
 
 
 class RoundData(NamedTuple):
-    """`batch_of` returns a rank's batch, anew each time; `remainder`: the samples that count, if it is the last."""
+    """The data of one round of an evaluation.
+
+    Attributes:
+        batch_of: returns a rank's batch, as a new copy each time.
+        remainder: the number of samples that count, if this is the last round.
+    """
 
     batch_of: Callable[[int], Any]
     remainder: int = NO_REMAINDER
@@ -35,15 +40,18 @@ class RoundData(NamedTuple):
 
 
 class RoundLoader:
-    """What the Trainer's loop goes through: one batch of each round. It has the attributes of the Trainer's loader.
+    """The loader that the Trainer's evaluation loop iterates over, which yields one batch of each round.
+
+    It has the attributes of the Trainer's own loader.
 
     Args:
-        dispatches: with several processes, the main one would read a stream for all.
-        shows_rank_0: the loop gets the batches of that rank, and not those of this worker's own.
+        dispatches: whether the main process would read a stream for all processes.
+        shows_rank_0: whether the loop gets the batches of rank 0, in place of those of this worker's own rank.
 
     Attributes:
-        batch_of: for the present round, see `RoundData`.
-        end_of_dataloader: by this and `remainder`, `gather_for_metrics` drops the samples that fill the last round.
+        batch_of: returns a rank's batch of the present round; see `RoundData`.
+        end_of_dataloader: whether the present round is the last. By this and `remainder`, `gather_for_metrics` drops
+            the samples that fill the last round.
     """
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
@@ -73,7 +81,10 @@ class RoundLoader:
 
     @property
     def identity(self) -> int:
-        """Workers that have the same read the same batches. A stream may be shuffled by the global generators."""
+        """A number that is equal on workers that read the same batches.
+
+        For a stream it is the seed, as the global generators may shuffle the stream.
+        """
         return self._rounds.seed if self._indices is None else zlib.crc32(repr(self._indices).encode())
 
     @property
@@ -97,6 +108,7 @@ class RoundLoader:
             state._remove_dataloader(self)
 
     def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
+        """Yield the rounds of an indexed data set, given the batches of indices of each rank."""
         if not by_rank[0]:
             return
         loader = self._loader
@@ -124,7 +136,7 @@ class RoundLoader:
                 yield RoundData(partial(batch_of, cache(load), first), remainder, first + ranks == len(batches))
 
     def _of_stream(self) -> Iterator[RoundData]:
-        """Every worker reads all of it."""
+        """Yield the rounds of a stream, divided as Accelerate would. Every worker reads the whole stream."""
         loader = self._loader
         ranks = self._rounds.ranks
         if not self._is_divided_stream:
@@ -158,9 +170,10 @@ def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
 def rounds_of_samples(
     samples: Iterable[Any], batch_size: int, ranks: int, *, fills_batches: bool
 ) -> Iterator[tuple[list[list[Any]], int]]:
-    """The samples of each rank, and how many of them are no repetitions. The first samples fill the last round.
+    """Yield for each round the samples of each rank, and how many of them all are no repetitions.
 
-    `fills_batches`: its batches are whole, as with `IterableDatasetShard`, and not only of equal size.
+    The first samples fill the last round. With `fills_batches` its batches are full, as with `IterableDatasetShard`,
+    and not only of equal size.
     """
     samples = iter(samples)
     first = None
@@ -177,7 +190,7 @@ def _collated(loader: DataLoader, parts: Sequence[list[Any]], rank: int) -> Any:
 
 
 def _has_shards_for(stream: Any, ranks: int) -> bool:
-    """Accelerate divides a stream of `datasets` by its files."""
+    """Return whether this is a stream of `datasets` with enough files for Accelerate to divide it by them."""
     return any(kind.__module__.startswith("datasets.") for kind in type(stream).__mro__) and stream.n_shards >= ranks
 
 
@@ -186,7 +199,7 @@ def _batch_sampler_of(loader: DataLoader) -> Any:
 
 
 class _Drawn(list[Any]):
-    """The batches of a batch sampler, which may draw others each time, with its sizes."""
+    """One draw of a batch sampler's batches, with its `batch_size` and `drop_last`; the next draw may differ."""
 
     def __init__(self, batch_sampler: Any) -> None:
         super().__init__(map(list, batch_sampler))
@@ -198,7 +211,7 @@ class _Drawn(list[Any]):
 
 
 def indices_by_rank(loader: Any, ranks: int, *, is_prepared: bool) -> list[list[Any]] | None:
-    """None for data without indices."""
+    """Return each rank's batches of sample indices; None for data without indices."""
     if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
         return None
     if (batch_sampler := _batch_sampler_of(loader)) is None:

@@ -1,7 +1,7 @@
 """Generation with a sharded model.
 
 A sharded forward pass needs all workers, but each generates another number of tokens, or none if its result is kept.
-So all gather the whole weights first, as TRL does with ZeRO-3, and then each generates by itself.
+So all gather the unsharded weights first, as TRL does with ZeRO-3, and then each generates by itself.
 """
 
 import functools
@@ -22,7 +22,12 @@ from elaswave.script.kept import is_sharded
 
 @dataclass(slots=True)
 class Gathering:
-    """Of a sharded model; `reshards`: otherwise its blocks free their weights after each forward pass."""
+    """Whether a sharded model's weights are gathered at present, and what its blocks do otherwise.
+
+    Attributes:
+        reshards: whether the blocks free their weights after each forward pass, while the model is not gathered.
+        is_whole: whether the model has its unsharded weights.
+    """
 
     reshards: bool
     is_whole: bool = False
@@ -32,7 +37,7 @@ _sharded = WeakKeyDictionary[nn.Module, Gathering]()
 
 
 def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
-    """A model has been sharded: from now on, all workers call its `generate` together."""
+    """Make a sharded model's `generate` gather the unsharded weights first, so all workers must call it together."""
     if model in _sharded:
         return
     gathering = _sharded[model] = Gathering(reshards)
@@ -64,7 +69,9 @@ def _is_gathered_by_script(model: nn.Module) -> bool:
 
 @contextmanager
 def whole_weights(trainer: Any, job: Job) -> Iterator[None]:
-    """All workers enter this together; in it, the forward passes of a trainer's models need no other worker.
+    """Gather the unsharded weights of a trainer's models, so that forward passes here need no other worker.
+
+    All workers must enter this context together.
 
     Raises StepAbandoned if a worker has failed: nothing must be generated, sent or kept with what was gathered.
     """

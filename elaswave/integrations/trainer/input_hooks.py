@@ -24,7 +24,10 @@ REPEATS_MAX = 2  # `disable_input_require_grads` removes only the newest, so a s
 
 @cache
 def drop_repeated_hooks() -> None:
-    """From now on. With a release that doesn't fit, replays only take longer."""
+    """Patch `enable_input_require_grads`, so that repeated calls don't keep adding the same hook.
+
+    A release of transformers that doesn't fit stays unpatched, and replays only take longer.
+    """
     if INPUT_HOOKS.problem():
         return
     INPUT_HOOKS.check()
@@ -45,7 +48,10 @@ def drop_repeated_hooks() -> None:
 
 
 def _repeats(added: RemovableHandle, earlier: RemovableHandle) -> bool:
-    """Another hook between the two could have replaced the output."""
+    """Return whether an added hook directly follows the same earlier one, and is beyond `REPEATS_MAX`.
+
+    Another hook between the two could have replaced the output.
+    """
     hooks: Any = added.hooks_dict_ref()
     codes = [getattr(hook, "__code__", None) for hook in hooks.values()]
     return [*hooks][-2:] == [earlier.id, added.id] and codes.count(codes[-1]) > REPEATS_MAX

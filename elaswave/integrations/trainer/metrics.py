@@ -13,7 +13,7 @@ def is_trl_trainer(trainer: Any) -> bool:
 
 
 def metric_lists(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
-    """Where TRL's trainers collect numbers until they log them; empty for others."""
+    """Return the lists in which a trainer of TRL collects numbers until it logs them; empty for other trainers."""
     if not is_trl_trainer(trainer):
         return {}
     by_mode = getattr(trainer, "_metrics", {"train": getattr(trainer, "stats", {})})  # online DPO has `stats`
@@ -36,6 +36,7 @@ class StepMetrics:
         self._lists.clear()
 
     def end_batch(self, *, is_of_rank_0: bool) -> None:
+        """Take what the trainer has collected in a batch, and log it with the step if the batch is rank 0's."""
         self._lists.pop("num_tokens", None)
         numbers = {f"_{name}": sum(values) / len(values) for name, values in self._lists.items() if values}
         self._lists.clear()
@@ -46,6 +47,7 @@ class StepMetrics:
             self._step.log(**numbers)
 
     def end_step(self) -> None:
+        """Give the trainer its earlier numbers back, and add the step's means and its count of tokens."""
         self._lists.update(self._earlier_lists)
         for name, value in self._step.means.items():
             if _is_metric(name):

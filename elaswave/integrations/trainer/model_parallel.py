@@ -15,7 +15,10 @@ NOT_ELASTIC = "is not elastic with tensor or context parallelism"
 
 
 def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[], None]) -> Sharding | None:
-    """Returns the sharding, of which the model may tell, too. Accelerate would build a mesh for such a model."""
+    """Create the Trainer's accelerator, and return the sharding, including a model's own tensor parallelism.
+
+    That is hidden meanwhile, as Accelerate would build a mesh for such a model.
+    """
     is_divided = (getattr(trainer.model, "_tp_size", None) or 1) > 1
     if not (is_divided or (asked and asked.groups)):
         create()
@@ -32,7 +35,7 @@ def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[]
 
 
 def check_training(trainer: Any) -> None:
-    """Raises NotElastic before the first step."""
+    """Raise NotElastic, before the first step, for what tensor or context parallelism excludes."""
     args = trainer.args
     if args.fp16 or args.fp16_full_eval or trainer.accelerator.scaler is not None:
         raise NotElastic("mixed precision", "fp16", *FP16_REFUSAL)

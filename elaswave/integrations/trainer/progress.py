@@ -22,21 +22,21 @@ LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_s
 
 
 def other_modules(trainer: Any) -> dict[str, torch.nn.Module]:
-    """By attribute: a Trainer's modules that have no part in the trained one."""
+    """Return a Trainer's modules that share no part with the trained model, by attribute name."""
     trained = {*trainer.model.modules()}
     modules = {name: value for name, value in vars(trainer).items() if isinstance(value, torch.nn.Module)}
     return {name: module for name, module in modules.items() if trained.isdisjoint(module.modules())}
 
 
 class OtherModules:
-    """Those that the job doesn't keep itself. They may change, too: TRL updates some reference models."""
+    """A Trainer's further modules that the job doesn't keep itself. They may change: TRL updates reference models."""
 
     def __init__(self, trainer: Any, kept: Container[torch.nn.Module] = ()) -> None:
         self._modules = {name: module for name, module in other_modules(trainer).items() if module not in kept}
         self._first_digests = {name: _digest(module) for name, module in self._modules.items()}
 
     def state_dict(self) -> dict[str, Any]:
-        """States of the modules that have changed; the others are as the script has made them."""
+        """Return the states of the modules that have changed; the others are as the script has created them."""
         changed = [name for name, module in self._modules.items() if _digest(module) != self._first_digests[name]]
         return {name: self._modules[name].state_dict() for name in changed}
 
@@ -50,7 +50,10 @@ def _digest(module: torch.nn.Module) -> int:
 
 
 class LogChunks:
-    """A Trainer's log as JSON texts. A sharded job takes the state in every step, so only the last one is made anew."""
+    """A Trainer's log, serialized as chunks of JSON.
+
+    A sharded job takes the state in every step, so only the last chunk is serialized anew.
+    """
 
     def __init__(self) -> None:
         self._log: list[Any] = []
@@ -66,14 +69,15 @@ class LogChunks:
 
 
 class Progress:
-    """Position of a Trainer as an object with a state: counters, log, and callbacks that decide something.
+    """The position of a Trainer as an object with a state: counters, log, and callbacks that decide something.
 
     Args:
-        sharded_models: besides the trained one; None if that isn't sharded.
+        sharded_models: the sharded models besides the trained one; None if the trained model isn't sharded.
 
     Attributes:
-        is_at_start: a state was loaded that precedes `on_train_begin`, and no step has begun since.
-        last_update: the gradient's norm and the learning rate. A successor logs them, but has only replayed that step.
+        is_at_start: whether a state from before `on_train_begin` was loaded, and no step has begun since.
+        last_update: the gradient norm and the learning rate of the last step. A successor logs them, but has only
+            replayed that step.
     """
 
     def __init__(self, trainer: Any, sharded_models: Container[torch.nn.Module] | None = None) -> None:
@@ -95,7 +99,7 @@ class Progress:
         return "_tr_loss" in self._pending_sums
 
     def state_dict(self) -> dict[str, Any]:
-        """The state as text, as in the Trainer's own checkpoints, and that of other models."""
+        """Return the Trainer's state as text, as in its own checkpoints, and the states of its other models."""
         trainer = self._trainer
         names = {field.name for field in dataclasses.fields(trainer.state)} - {*PER_WORKER_FIELDS, "log_history"}
         fields = {name: getattr(trainer.state, name) for name in sorted(names)}
@@ -140,7 +144,7 @@ class Progress:
             self.is_at_start = is_at_start
 
     def save_other_models(self, checkpoint: Path) -> None:
-        """Those that have changed, unless they are sharded."""
+        """Save the Trainer's other models that have changed to a checkpoint, except sharded ones."""
         (checkpoint / OTHER_MODELS_FILE).unlink(missing_ok=True)
         if states := self._other_modules.state_dict():
             torch.save(states, checkpoint / OTHER_MODELS_FILE)
@@ -153,7 +157,7 @@ class Progress:
                     module.load_state_dict(states[name])
 
     def resume(self) -> None:
-        """A step begins: restore the sums."""
+        """Give the Trainer the sums of a loaded state. This is called when a step begins."""
         trainer = self._trainer
         sums = self._pending_sums
         self._pending_sums = {}

@@ -24,7 +24,7 @@ from elaswave.integrations.sharding.variables import (
 from elaswave.integrations.sharding.zero import read_zero
 
 TAKEN = "elaswave"
-"""Key in `fsdp_config` with the arguments that were taken away.
+"""The key in `fsdp_config` that stores the sharding arguments which were hidden from transformers.
 
 transformers ignores that field without `fsdp`, and a field outlives `dataclasses.replace`, pickles and JSON.
 """
@@ -32,7 +32,7 @@ REFUSED_OF_TRL = {
     "ds3_gather_for_generation": (False, "each worker generates with the whole weights here"),
     "cast_lm_head_to_fp32": (True, "would convert a sharded layer"),
 }
-"""By argument: the value that is refused for a sharded model, and why."""
+"""The arguments of TRL that a sharded model restricts, each with the refused value and the reason."""
 REFUSED_OPTIMIZERS = re.compile(r"ademamix|galore\w+8bit", re.IGNORECASE)  # every worker would hold their whole state
 
 
@@ -59,7 +59,7 @@ def take_sharding(args: Any) -> Sharding | None:
 
 
 def auto_values(args: Any, max_steps: int) -> dict[str, dict[str, Any]]:
-    """By section of a DeepSpeed config, the values that the arguments have for its `params`."""
+    """Return the arguments' values for the `params` of a DeepSpeed config, by section."""
     return {
         "optimizer": {
             "lr": args.learning_rate,
@@ -76,7 +76,7 @@ def auto_values(args: Any, max_steps: int) -> dict[str, dict[str, Any]]:
 
 
 def check_agreement(sharding: Sharding, args: Any, workers: int, max_steps: int) -> None:
-    """transformers doesn't choose between a DeepSpeed config and its arguments either."""
+    """Raise ConfigError if a DeepSpeed config contradicts the arguments; transformers refuses that, too."""
     if (zero := sharding.zero) is None:
         return
     micro_batch_size = args.per_device_train_batch_size
@@ -97,7 +97,7 @@ def check_agreement(sharding: Sharding, args: Any, workers: int, max_steps: int)
 
 
 def _plain_arguments(args: Any) -> dict[str, Any]:
-    """As JSON values, with the content of files."""
+    """Return the arguments that ask for sharding as JSON values, with the content of files in place of paths."""
     if args.deepspeed and args.fsdp:
         raise ConfigError("TrainingArguments.fsdp", str(args.fsdp), "excludes deepspeed; give one of them")
     parallelism = parallelism_options(getattr(args, "parallelism_config", None), {})
@@ -111,7 +111,7 @@ def _plain_arguments(args: Any) -> dict[str, Any]:
 
 
 def _content(config: Any, argument: str) -> dict[str, Any]:
-    """Of a dict, a JSON text or a file."""
+    """Return the content of a config that is given as a dict, a JSON text or a file."""
     try:
         return json.loads(config) if isinstance(config, str) and config.startswith("{") else settings.read(config)
     except ValueError as error:
@@ -120,6 +120,7 @@ def _content(config: Any, argument: str) -> dict[str, Any]:
 
 
 def _read(taken: Mapping[str, Any] | None) -> Sharding | None:
+    """Return the sharding that the `taken` arguments and the launcher's variables ask for, if any."""
     variables = take_variables()
     if taken is None:
         return read_variables(variables)
@@ -133,6 +134,7 @@ def _read(taken: Mapping[str, Any] | None) -> Sharding | None:
 
 
 def _with_precision(sharding: Sharding, args: Any) -> Sharding:
+    """Reconcile the precision of the sharding and of the arguments, and return the sharding. fp16 is refused."""
     of_launcher = os.environ.get("ACCELERATE_MIXED_PRECISION", "no")
     precision = "fp16" if args.fp16 or args.fp16_full_eval else "bf16" if args.bf16 or sharding.bf16 else of_launcher
     if precision not in ("no", "bf16"):

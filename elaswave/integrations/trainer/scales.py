@@ -16,11 +16,12 @@ class Scales(TrainerCallback, ExportableState):
     Checkpoints store it under the name of this class, with the names of these attributes.
 
     Attributes:
-        workers: number that the job started with, which sets the size of a step.
-        exponents: scales of the gradients.
-        position: in the data; None in older checkpoints.
-        trackers: ids of the runs that the job logs to.
-        generation: of TRL's trainers: micro-batches in a generation, and its iterations; None in older checkpoints.
+        workers: the number of workers that the job started with, which sets the size of a step.
+        exponents: the scales of the gradients' exact sums.
+        position: the position in the data; None in older checkpoints.
+        trackers: the ids of the trackers' runs that the job logs to.
+        generation: for TRL's trainers, the number of micro-batches in a generation and of iterations over them; None in
+            older checkpoints.
         step_size: the run's batch size and accumulation, if the script asks for others; see `keep_step_size`.
     """
 
@@ -46,7 +47,7 @@ class Scales(TrainerCallback, ExportableState):
 
 
 def saved_scales(checkpoint: str | None) -> dict[str, Any]:
-    """Attributes of `Scales` in a checkpoint; none if it is one of the plain Trainer."""
+    """Return the attributes of `Scales` in a checkpoint; empty for a checkpoint of the plain Trainer."""
     path = Path(checkpoint or "") / "trainer_state.json"
     if checkpoint is None or not path.is_file():
         return {}

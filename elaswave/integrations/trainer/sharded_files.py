@@ -1,7 +1,7 @@
 """Saving and loading of a Trainer's sharded model; no process holds all of it.
 
 A checkpoint has the Trainer's own files, but in place of `optimizer.pt` a folder to which each worker writes its shard
-of the model and the optimizer. Whole weights are gathered one at a time, and wait in temporary files for
+of the model and the optimizer. Unsharded weights are gathered one at a time, and wait in temporary files for
 `save_pretrained`.
 """
 
@@ -35,15 +35,17 @@ from elaswave.integrations.trainer.progress import other_modules
 from elaswave.job import Job, loop_of
 
 UPLOAD_VARIABLES = ("WANDB_LOG_MODEL", "HF_MLFLOW_LOG_ARTIFACTS", "CLEARML_LOG_MODEL")
-"""With these, callbacks of transformers upload a checkpoint as soon as it is saved."""
+"""Environment variables that make callbacks of transformers upload a checkpoint as soon as it is saved."""
 
 
 class ShardedFiles:
-    """All workers call these methods; the main worker runs the Trainer's own code, which they are given as `write`.
+    """Saves and loads the files of a Trainer with a sharded model.
+
+    All workers call these methods. The main worker runs the Trainer's own code, which they are given as `write`.
 
     Attributes:
-        is_writing: this is the main worker, in `write`.
-        check_frozen: see `state_files.load_shards`.
+        is_writing: whether this is the main worker, and is within `write`.
+        check_frozen: checks that the frozen weights are those of the loaded checkpoint; see `state_files.load_shards`.
     """
 
     def __init__(self, trainer: Any, job: Job, sharding: Sharding) -> None:
@@ -79,7 +81,7 @@ class ShardedFiles:
     # -- saving ----------------------------------------------------------------------------------------------------
 
     def save_model(self, write: Callable[[], None], folder: str) -> None:
-        """The finished model."""
+        """Save the finished model with its unsharded weights."""
         if self._sharding.stays_whole:
             write()
             return
@@ -93,7 +95,7 @@ class ShardedFiles:
         self._write_on_main(write_model, in_bf16=in_bf16)
 
     def save_checkpoint(self, write: Callable[[], None], folder: Path, *, is_at_stop: bool = False) -> None:
-        """All but the shards; call `save_shards` next."""
+        """Write all files of a checkpoint but the shards; call `save_shards` next."""
         args = self._trainer.args
         if args.save_only_model:
             self._write_on_main(write)
@@ -118,11 +120,15 @@ class ShardedFiles:
         self._write_on_main(write_checkpoint, has_weights=has_weights)
 
     def write_scheduler(self, folder: str) -> None:
-        """Within `write`, where the Trainer saves its optimizer."""
+        """Save the scheduler, and keep the Trainer from deleting older checkpoints yet.
+
+        This is called within `write`, where the Trainer would save its optimizer.
+        """
         torch.save(self._trainer.lr_scheduler.state_dict(), Path(folder, SCHEDULER_NAME))
         self._trainer.args.save_total_limit = None  # older checkpoints must stay until this one is complete
 
     def save_shards(self, folder: Path, *, is_at_stop: bool = False) -> None:
+        """Write each worker's shard, in the background where possible, and then delete older checkpoints."""
         trainer = self._trainer
         if trainer.args.save_only_model:
             return
@@ -159,7 +165,7 @@ class ShardedFiles:
 
 
 def _is_used_at_once(trainer: Any) -> bool:
-    """Whether something may copy or upload a checkpoint right after it was saved."""
+    """Return whether something may copy or upload a checkpoint right after it was saved."""
     kinds = map(type, trainer.callback_handler.callbacks)
     of_script = (kind for kind in kinds if not kind.__module__.startswith("transformers."))
     uploads = any(os.environ.get(name, "").lower() not in ("", "0", "false", "end") for name in UPLOAD_VARIABLES)
@@ -167,7 +173,10 @@ def _is_used_at_once(trainer: Any) -> bool:
 
 
 def _set_dtype(config_path: Path, dtype: str) -> None:
-    """`save_pretrained` notes that of the model's parameters, and `from_pretrained` would convert to it."""
+    """Set the dtype in a saved model's config.
+
+    `save_pretrained` notes the dtype of the model's parameters, and `from_pretrained` would convert to it.
+    """
     if config_path.is_file():
         config = json.loads(config_path.read_text(encoding="utf-8")) | {"dtype": dtype}
         config_path.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n", encoding="utf-8")

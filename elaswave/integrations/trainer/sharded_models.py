@@ -54,7 +54,10 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
 
 
 def end_zero_training(trainer: Any, job: Job) -> None:
-    """Whole models don't need the job any more. DeepSpeed, too, begins a further training with a new optimizer."""
+    """End the job of a ZeRO training whose weights are unsharded, and drop its optimizer and scheduler.
+
+    Such models don't need the job any more. DeepSpeed, too, begins a further training with a new optimizer.
+    """
     loop = loop_of(job)
     kept = cast(ShardedKept, loop.kept)
     loop.engine.ends_unsharded = True
@@ -72,7 +75,10 @@ def end_zero_training(trainer: Any, job: Job) -> None:
 
 
 def _create_optimizer(trainer: Any, sharding: Sharding, max_steps: int) -> None:
-    """The sections of a DeepSpeed config choose the classes; the arguments fill in what is "auto" there."""
+    """Create the Trainer's optimizer, and its scheduler if a DeepSpeed config names one.
+
+    The sections of that config choose the classes; the arguments fill in what is "auto" there.
+    """
     auto = auto_values(trainer.args, max_steps)
     if sharding.optimizer is not None and trainer.optimizer is None:
         trained = [parameter for parameter in trainer.model.parameters() if parameter.requires_grad]

@@ -23,12 +23,17 @@ from elaswave.job import Job, loop_of
 
 
 class TrueForScript:
+    """A flag that is true for the script's own code, and false for libraries."""
+
     def __bool__(self) -> bool:
         return is_script_reading("")
 
 
 class ConfigForScript:
-    """Answers two functions of transformers, which holds it weakly."""
+    """A stand-in for transformers' DeepSpeed config, which shows ZeRO only to the script's own code.
+
+    It answers `is_deepspeed_zero3_enabled` and `deepspeed_config`. transformers holds it weakly.
+    """
 
     def __init__(self, zero: ZeroConfig) -> None:
         self._zero = zero
@@ -42,7 +47,10 @@ class ConfigForScript:
 
 
 def act_as_deepspeed(trainer: Any, job: Job, sharding: Sharding) -> None:
-    """The Trainer has prepared its model and its optimizer."""
+    """Make a Trainer and its accelerator behave for the script as they do with DeepSpeed's engine.
+
+    Call this when the Trainer has prepared its model and its optimizer.
+    """
     zero = sharding.zero
     assert zero is not None
     accelerator = trainer.accelerator
@@ -70,7 +78,10 @@ def act_as_deepspeed(trainer: Any, job: Job, sharding: Sharding) -> None:
 def _backward(
     backward: Callable[..., None], batches: float, loss: Any, scale_wrt_gas: bool = True, **more: Any
 ) -> None:
-    """DeepSpeed divides by the accumulated batches, unless told not to, as by the Trainer's own `training_step`."""
+    """Run `backward`, dividing a loss from the script's own code by the accumulated batches, as DeepSpeed does.
+
+    DeepSpeed divides unless it is told not to, as it is by the Trainer's own `training_step`.
+    """
     is_divided = scale_wrt_gas and batches != 1 and is_script_reading("")
     backward(loss / batches if is_divided else loss, **more)
 

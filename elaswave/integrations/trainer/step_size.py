@@ -23,7 +23,7 @@ UNKNOWN_ACCUMULATION = (
 def keep_step_size(trainer: Any, checkpoint: str | None, saved: Mapping[str, Any]) -> list[int] | None:
     """Give the Trainer the batch size and accumulation of its run; returns both if the script asks for others.
 
-    `saved`: the checkpoint's `Scales`.
+    `saved` has the attributes of the checkpoint's `Scales`.
     """
     args = trainer.args
     asked = [trainer._train_batch_size, args.gradient_accumulation_steps]
@@ -44,6 +44,7 @@ def keep_step_size(trainer: Any, checkpoint: str | None, saved: Mapping[str, Any
 
 
 def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int) -> int:
+    """Infer an older run's accumulation from its position; if none fits, warn and return the script's."""
     asked = trainer.args.gradient_accumulation_steps
     batches = _batches_in_epoch(trainer)
     position = {**position, "step": position["step"] - position["before"]}

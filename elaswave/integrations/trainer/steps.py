@@ -28,7 +28,7 @@ class _CutShort(BaseException):
 
 
 def leave_if_abandoned(job: Job) -> None:
-    """Callbacks and files must not get the worthless values of such a step."""
+    """Raise StepAbandoned if the step is abandoned, so that callbacks and files don't get its invalid values."""
     if Runtime(job).step_is_abandoned:
         raise StepAbandoned
 
@@ -37,10 +37,10 @@ class TrainerSteps:
     """Computes the steps of one training. A batch of the job is a batch of the Trainer's loader.
 
     Args:
-        workers: number of workers that the job has started with.
+        workers: the number of workers that the job has started with.
 
     Attributes:
-        micro_steps: calls of `training_step` for a batch.
+        micro_steps: how often `training_step` is called for a batch.
     """
 
     def __init__(self, trainer: Any, job: Job, workers: int) -> None:
@@ -61,15 +61,15 @@ class TrainerSteps:
 
     @contextmanager
     def training(self) -> Iterator[None]:
-        """The Trainer trains in this context."""
+        """Provide the context in which the Trainer trains. Subclasses replace methods of the trainer in it."""
         yield
 
     def loader(self, plain: Any) -> Any:
-        """The loader whose batches the job shares out; `plain`: the Trainer's own."""
+        """Return the loader whose batches the job shares out, given the Trainer's own."""
         return plain
 
     def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
-        """`saved`: the `Scales` of the checkpoint that the training goes on from. Returns their new `generation`."""
+        """Return the `generation` for this training's `Scales`, given the `saved` ones of its checkpoint."""
         return None
 
     def save(self, checkpoint: Path) -> None:
@@ -108,7 +108,10 @@ class TrainerSteps:
 
     @contextmanager
     def _without_futile_backward(self) -> Iterator[None]:
-        """TRL gathers metrics in every batch, so a job that lacks a rank would compute each step twice."""
+        """End a batch before its backward pass, if it is computed only for the values of its collectives.
+
+        TRL gathers metrics in every batch, so a job that lacks a rank would otherwise compute each step twice.
+        """
         runtime = self._runtime
         if not runtime.only_gathers_values:
             yield
@@ -125,11 +128,14 @@ class TrainerSteps:
             yield
 
     def substeps_in(self, step: Step) -> int:
-        """Calls of `training_step` that a process would have made."""
+        """Return how often a process of the stock Trainer would have called `training_step` in this step."""
         return math.ceil(self._rounds_of(step)) * self.micro_steps
 
     def _rounds_of(self, step: Step) -> float:
-        """Batches of a process. An epoch's last step may lack some of a round, as no sample is repeated."""
+        """Return the number of batches per process in a step.
+
+        It may be a fraction: an epoch's last step may lack a part of a round, as no sample is repeated.
+        """
         return len(step.batches) / self._workers
 
     def _count_items(self, inputs: Any) -> float | None:
@@ -138,11 +144,14 @@ class TrainerSteps:
         return None if items is None else float(self._undivided(items))
 
     def _undivided(self, items: Any) -> Any:
-        """The Trainer divides by the ranks that get the same batch, as it expects to have gathered from all."""
+        """Undo the Trainer's division of a count of items by the number of ranks that get the same batch.
+
+        The Trainer divides as it expects to have gathered from all ranks.
+        """
         return items if items is None or self._group_size == 1 else (torch.as_tensor(items) * self._group_size).round()
 
     def _items_for(self, number: int, own_items: Any) -> torch.Tensor | None:
-        """What the Trainer divides a batch's loss by: the items of all batches of the step, or of its process."""
+        """Return the divisor of a batch's loss: the items in all batches of the step, or in those of its process."""
         if own_items is None:
             return None
         args = self._trainer.args
@@ -167,7 +176,10 @@ class TrainerSteps:
         step.log(_tokens=trainer.state.num_input_tokens_seen)
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:
-        """The batch and its number of items; subclasses change both there, as TRL's GKD does to generate."""
+        """Pass a batch through `get_batch_samples`, and return the batch and its number of items.
+
+        Subclasses change both there, as TRL's GKD does to generate.
+        """
         with world.alone():
             batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
         if len(batches) != 1:
@@ -177,7 +189,10 @@ class TrainerSteps:
         return batches[0], self._undivided(items)
 
     def _end_step(self, step: Step) -> float:
-        """The job has taken the mean over all batches, where DDP adds those of each process."""
+        """Rescale the step's gradients to those of DDP, and return the step's loss.
+
+        The job has taken the mean over all batches, where DDP adds up the batches of each process.
+        """
         self._metrics.end_step()
         items = step.total("_items")
         is_counted = self._counts and items and self._trainer.args.average_tokens_across_devices
