@@ -1,4 +1,4 @@
-"""Work with a generation server that may die or hang in it.
+"""Calls to a generation server, which may die or hang during a call.
 
 Neither a request nor NCCL can be interrupted. So the work runs in a thread that can be left behind, and the worker
 looks at the server's health meanwhile.
@@ -52,7 +52,10 @@ def in_background(work: Callable[[], Any]) -> Future[Any]:
 
 
 def _send(method: str, url: str, timeout_s: float, **options: Any) -> requests.Response:
-    """One request, on a connection of its own: an idle one may have been closed by a server that is well."""
+    """Send one request on a new connection, as a healthy server may have closed an idle one.
+
+    Raises ServerLost if the server is gone, hangs, is overloaded, or reports an error of its own.
+    """
     try:
         response = requests.request(method, url, timeout=(HANG_S, timeout_s), **options)
     except requests.Timeout:
@@ -65,17 +68,17 @@ def _send(method: str, url: str, timeout_s: float, **options: Any) -> requests.R
 
 
 def text_of(response: requests.Response) -> str:
-    """The beginning of a server's text, fit for one line of a terminal."""
+    """Return the beginning of a response's text, fit for one line of a terminal."""
     return "".join(letter if letter.isprintable() else " " for letter in response.text[:TEXT_MAX])
 
 
 def probe(url: str) -> requests.Response:
-    """Ask a question that a server answers at once; raises ServerLost."""
+    """Send a GET request that a healthy server answers at once. Raises ServerLost if it doesn't."""
     return _send("GET", url, HANG_S)
 
 
 class Session:
-    """Takes the place of the session of TRL's client, which tries again for a minute, and has no time limit.
+    """A replacement for the HTTP session of TRL's client, which retries for a minute, and has no time limit.
 
     Attributes:
         failure: why the last request has failed; None if it hasn't.
@@ -89,7 +92,10 @@ class Session:
         self.post = partial(self._request, "POST")
 
     def _request(self, method: str, url: str, timeout_s: float | None = None, **options: Any) -> requests.Response:
-        """TRL calls this in threads that the process waits for when it ends, so it must return when it is abandoned."""
+        """Send a request in the background, and wait for its response or until the session is abandoned.
+
+        TRL calls this in threads that the process waits for when it ends, so it must not block once abandoned.
+        """
         if not self._abandoned.done():
             self.failure = None
             future = in_background(partial(_send, method, url, timeout_s or self._timeout_s, **options))
@@ -108,7 +114,7 @@ class Session:
 
 
 class Call:
-    """Work with a server, which begins at once in a thread. `work` gets the session for its requests."""
+    """A piece of work with a server, which begins at once in a thread. `work` gets the session for its requests."""
 
     def __init__(self, url: str, work: Callable[[Session], Any], timeout_s: float) -> None:
         self._url = url
@@ -129,6 +135,7 @@ class Call:
         return bool(wait([self._future], timeout_s).done)
 
     def _watch(self, on_wait: Callable[[], None]) -> None:
+        """Wait until the work ends, and probe the server's health meanwhile. Raises ServerLost if it fails."""
         health: Future[Any] | None = None
         next_probe = Deadline(PROBE_EVERY_S)
         after_failure = Deadline(HANG_S)

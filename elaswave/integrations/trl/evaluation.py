@@ -10,7 +10,10 @@ from elaswave.integrations.trl.metrics import BatchMetrics, Metrics, combine, po
 
 
 def generation_of(trainer: Any) -> Generation | None:
-    """vLLM's answers can't be repeated, so with it a batch has whole groups of completions, as in the training."""
+    """Return what the evaluation of a trainer that generates needs; None for other trainers.
+
+    vLLM's answers can't be repeated, so with vLLM a batch has whole groups of completions, as in the training.
+    """
     if not rollouts.generates(trainer):
         return None
     uses_vllm = getattr(trainer.args, "use_vllm", False)

@@ -44,7 +44,7 @@ class AlwaysMain:
 
 
 def _as_main(owner: Any, client: Any) -> Any:
-    """A shallow copy of a trainer or a `VLLMGeneration` that talks to this client."""
+    """Return a shallow copy of a trainer or a `VLLMGeneration` that acts as main process, and uses this client."""
     duplicate = copy.copy(owner)
     duplicate.accelerator = AlwaysMain(owner.accelerator)
     duplicate.vllm_client = client
@@ -56,7 +56,7 @@ def _end_token(processing_class: Any) -> int:
 
 
 class Generation(vllm_generation.VLLMGeneration):
-    """See `VLLMGeneration`. Only the server mode differs."""
+    """TRL's `VLLMGeneration` with a pool of servers. Only the server mode differs."""
 
     vllm_client: Any
 
@@ -94,24 +94,27 @@ class Generation(vllm_generation.VLLMGeneration):
 
 
 class FirstContact:
-    """Stands for the client that online DPO makes on the main worker: it only waits for a first server."""
+    """A stand-in for the client that online DPO creates on the main worker; it only waits for a first server."""
 
     def __init__(self, base_url: str, group_port: int, connection_timeout: float) -> None:
         ServerPool(base_url, group_port, connection_timeout).get_server_info()
 
     def init_communicator(self, device: Any) -> None:
-        """Does nothing: a worker connects when it has weights to send."""
+        """Do nothing, as a worker connects when it has weights to send."""
 
 
 def before_construction(trainer: Any) -> None:
-    """A trainer is about to look for its server."""
+    """Replace online DPO's `VLLMClient` by `FirstContact`, before the trainer looks for its server."""
     for base in type(trainer).__mro__:
         if base.__module__.startswith("trl.") and "_generate_vllm_server" in vars(base):
             vars(sys.modules[base.__module__])["VLLMClient"] = FirstContact
 
 
 def pool_of(trainer: Any) -> ServerPool | None:
-    """The servers of a trainer; online DPO, which has no `VLLMGeneration`, gets them at the first call."""
+    """Return a trainer's pool of servers, or None.
+
+    Online DPO, which has no `VLLMGeneration`, gets its pool at the first call.
+    """
     owner = getattr(trainer, "vllm_generation", trainer)
     if hasattr(trainer, "_generate_vllm_server") and not isinstance(trainer.vllm_client, ServerPool):
         args = trainer.args

@@ -28,7 +28,7 @@ class BatchMetrics(TypedDict):
 
 
 def take_metrics(lists: Metrics) -> Metrics:
-    """Remove what a trainer has collected; the names stay, as online DPO expects them."""
+    """Remove and return the metrics that a trainer has collected; the names stay, as online DPO expects them."""
     taken = {name: list(map(float, values)) for name, values in lists.items() if values and name != "num_tokens"}
     lists.update({name: [] for name in lists})
     return taken
@@ -40,7 +40,7 @@ def add_metrics(lists: Metrics, more: Mapping[str, Sequence[float]]) -> None:
 
 
 def combine(batches: Sequence[BatchMetrics]) -> Metrics:
-    """The numbers of batches that TRL's processes would have computed side by side."""
+    """Combine the metrics of batches that TRL's processes would have computed side by side."""
     combined = defaultdict[str, list[float]](list)
     for name in dict.fromkeys(name for batch in batches for name in batch["metrics"]):
         for index in range(max(len(batch["metrics"].get(name, ())) for batch in batches)):
@@ -61,6 +61,7 @@ def _sample_of(batch: BatchMetrics, index: int) -> Sample:
 
 
 def _combine_samples(name: str, samples: Sequence[Sample]) -> float:
+    """Combine the batches' values of one metric: as minimum, maximum, pooled deviation or weighted mean."""
     # A reward that applies to no prompt of a batch is NaN.
     samples = [sample for sample in samples if not math.isnan(sample.numbers[name])]
     if not samples:
@@ -89,7 +90,7 @@ def _weight(name: str, sample: Sample) -> float:
 
 
 def _pooled_deviation(groups: Sequence[tuple[float, float, int]]) -> float:
-    """The standard deviation of all samples, from the mean, deviation and size of each group."""
+    """Return the standard deviation of all samples, from the mean, deviation and size of each group."""
     total = sum(size for _, _, size in groups)
     overall_mean = sum(mean * size for mean, _, size in groups) / total
     squares = sum((size - 1) * deviation**2 + size * (mean - overall_mean) ** 2 for mean, deviation, size in groups)
@@ -101,7 +102,10 @@ def _pooled_deviation(groups: Sequence[tuple[float, float, int]]) -> float:
 
 @contextmanager
 def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
-    """Yields a dict that afterwards has the rows which the trainer has logged in this context, if it shows them."""
+    """Yield a dict that afterwards has the completions which the trainer has logged in this context.
+
+    It stays empty unless the trainer has `log_completions`.
+    """
     table = dict[str, Any]()
     if not getattr(trainer, "log_completions", False):
         yield table
@@ -143,7 +147,10 @@ def portable(cells: Any) -> Any:
 
 
 def _portable(cell: Any) -> Any:
-    """What can be sent to other workers: trackers take an image as an array, too."""
+    """Return a value in a form that can be sent to other workers: itself, an array, or its `repr`.
+
+    Trackers take an image as an array, too.
+    """
     if states.is_storable(cell):
         return cell
     return np.asarray(cell) if hasattr(cell, "__array_interface__") else repr(cell)

@@ -28,11 +28,11 @@ from elaswave.run import event_fields
 
 Question = Callable[[Client], Any]
 ASSUMED_INFO = {"model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}}
-"""What a sealed process takes the servers' settings to be."""
+"""The servers' settings that a process in the write sandbox assumes, as it can't ask for them."""
 
 
 def urls_in(text: str) -> list[str]:
-    """The servers that `vllm_server_base_url` names, separated by commas."""
+    """Return the URLs that `vllm_server_base_url` names, separated by commas. Raises ConfigError for a bad one."""
     urls = list(dict.fromkeys(part.strip().rstrip("/") for part in text.split(",")))
     for url in urls:
         try:
@@ -52,15 +52,16 @@ def _connect_as_servers_do() -> None:
 
 
 class ServerPool:
-    """The questions of TRL's client, answered by any server that has the present weights.
+    """A stand-in for TRL's client, which sends each request to any server that has the present weights.
 
-    A sealed process repeats code that others have run, with untrained weights. It asks nothing and sends nothing: each
-    of its completions is `end_token` alone.
+    A process in the write sandbox repeats code that others have run, with untrained weights. It asks nothing and sends
+    nothing: each of its completions is `end_token` alone.
 
     Args:
-        group_port: for the weights of the first server; the others get the following ones. 0: any free port.
+        group_port: the port for sending weights to the first server; the others get the following ports. With 0, any
+            free port is used.
         start_timeout_s: how long to wait for a first server outside of a training.
-        weights: None if only `get_server_info` is called.
+        weights: the weights that the servers are to generate with; None if only `get_server_info` is called.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class ServerPool:
 
     @contextmanager
     def serving(self, job: Job) -> Iterator[None]:
-        """In this context the job keeps the answers for its batches, and is told about waits and lost servers."""
+        """Let the job keep the answers for its batches in this context, and tell it of waits and failed servers."""
         before = self._job
         self._job = job
         if before is None:
@@ -115,7 +116,10 @@ class ServerPool:
     def _generate_completions(
         self, prompts: Sequence[Any], question: Callable[[slice, Any], Any], count: int
     ) -> dict[str, Any]:
-        """`count` completions for each prompt. Where there are more servers than workers, several get a part."""
+        """Return `count` completions for each prompt.
+
+        Where there are more servers than workers, the prompts are split among several servers.
+        """
         if role.is_sandboxed:
             return _placeholder_completions(prompts, count, self._end_token)
 
@@ -157,6 +161,7 @@ class ServerPool:
                 server.mark_lost(ServerLost(losses[server.url]))
 
     def _update_server(self, server: Server, name: str) -> bool:
+        """Send the weights to a server unless it has them, and return whether that succeeded."""
         assert self._weights is not None
         try:
             with self._update_lock:
@@ -169,7 +174,7 @@ class ServerPool:
     # -- finding a server --------------------------------------------------------------------------------------
 
     def _assigned_servers(self) -> list[Server]:
-        """The usable servers are dealt out to the workers, so that each has at least one."""
+        """Return this worker's share of the usable servers; each worker has at least one, if there is any."""
         usable = list(filter(Server.is_usable, self._servers))
         return usable if self._job is None else Runtime(self._job).deal_out(usable)
 
@@ -246,7 +251,7 @@ class ServerPool:
 
 
 def _join_answers(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """One answer from those for the parts of the prompts; each entry is a list, or None."""
+    """Join the answers for the parts of the prompts into one; each entry is a list, or None."""
     first = answers[0]
     return {key: first[key] and [item for answer in answers for item in answer[key]] for key in first}
 

@@ -66,7 +66,10 @@ def uses_servers(args: Any) -> bool:
 
 
 def prepare_construction(trainer: Any, args: Any) -> None:
-    """Called before TRL looks for its server. Only scripts that have one import what is needed for it."""
+    """Check the release of TRL, and prepare a trainer that uses servers, before TRL looks for its server.
+
+    Only scripts that have a server import what is needed for it.
+    """
     if not is_trl_trainer(trainer):
         return
     classes = {base.__name__ for base in type(trainer).__mro__ if base.__module__.startswith("trl.")}
@@ -79,7 +82,7 @@ def prepare_construction(trainer: Any, args: Any) -> None:
 
 
 def servers_of(trainer: Any) -> Any:
-    """The trainer's `ServerPool`, or None."""
+    """Return the trainer's `ServerPool`, or None."""
     if not (is_trl_trainer(trainer) and uses_servers(trainer.args)):
         return None
     from elaswave.integrations.trl.generation import pool_of
@@ -88,13 +91,13 @@ def servers_of(trainer: Any) -> Any:
 
 
 def generates(trainer: Any) -> bool:
-    """Whether this is one of TRL's trainers that learn from what they generate."""
+    """Return whether this is one of TRL's trainers that learn from what they generate."""
     methods = "_generate_and_score_completions", "_calculate_rewards_from_functions"
     return is_trl_trainer(trainer) and (uses_servers(trainer.args) or any(hasattr(trainer, name) for name in methods))
 
 
 def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> TrainerSteps:
-    """What computes the steps of a training, which goes on from `checkpoint` if there is one."""
+    """Return the object that computes the steps of a training, which resumes from `checkpoint` if there is one."""
     args = trainer.args
     accumulation = args.gradient_accumulation_steps
     if not is_trl_trainer(trainer):
@@ -141,7 +144,7 @@ class Rollouts(TrainerSteps):
             yield
 
     def _replacement_methods(self) -> dict[str, Any]:
-        """Replacements for methods of the trainer."""
+        """Return the methods that replace the trainer's own during the training, by name."""
         return {}
 
     def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
@@ -217,7 +220,10 @@ class PairRollouts(Rollouts):
         return self._runtime.once.get(partial(self._plain_rewards, *args, **more))
 
     def _end_step(self, step: Step) -> float:
-        """Online DPO adds up the gradients of its micro-batches, where other trainers take their mean."""
+        """Rescale the step's gradients and loss from a mean to a sum, and return the loss.
+
+        Online DPO adds up the gradients of its micro-batches, where other trainers take their mean.
+        """
         self._runtime.scale_gradients(self._rounds_of(step))
         return super()._end_step(step) * self._rounds_of(step)
 
@@ -247,7 +253,7 @@ class ScoredRollouts(Rollouts):
         return {"_generate_and_score_completions": self._generate}
 
     def loader(self, plain: Any) -> Any:
-        """TRL's loader repeats the prompts for each micro-step. Let it make one that does so for each batch."""
+        """Return a loader that repeats the prompts for each batch, where TRL's own does so for each micro-step."""
         trainer = self._trainer
         schedule = self.schedule
         size = trainer._train_batch_size * schedule.parts
@@ -283,7 +289,10 @@ class ScoredRollouts(Rollouts):
         return len(inputs), int(tokens)
 
     def _generate(self, inputs: Any) -> Any:
-        """Replaces `_generate_and_score_completions`."""
+        """Return the scored completions for the present batch, and generate them only if none are kept.
+
+        This replaces `_generate_and_score_completions`.
+        """
         trainer = self._trainer
         if self._current is None or not trainer.model.training:
             return self._plain_generate(inputs)
@@ -304,7 +313,7 @@ class ScoredRollouts(Rollouts):
         return rollout["inputs"]
 
     def _new_rollout(self, inputs: Any) -> dict[str, Any]:
-        """What the trainer generates, and what it logs about that."""
+        """Generate and score completions, and return them with what the trainer has logged about them."""
         trainer = self._trainer
         tokens_before = trainer.state.num_input_tokens_seen
         with capturing_table(trainer) as table:

@@ -1,4 +1,4 @@
-"""When TRL's trainers generate, and in which steps they learn from it (pure).
+"""Computes when TRL's trainers generate, and in which steps they learn from each generation (pure).
 
 Each of TRL's processes generates for `steps_per_generation` micro-batches at once, and goes through these
 `num_iterations` times. Its optimizer steps after `gradient_accumulation_steps` micro-batches, wherever that is. A batch
@@ -13,7 +13,7 @@ from elaswave.errors import NotElastic
 
 
 class GenerationUse(NamedTuple):
-    """Which generation a batch learns from, and which other steps learn from it."""
+    """The generation that a batch learns from, and how many other steps learn from it."""
 
     generation: int  # in the epoch, counted over all processes
     micro_step: int  # the first one, in the epoch, as one process counts
@@ -24,6 +24,8 @@ class GenerationUse(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
+    """The layout of a trainer's generations, micro-steps and optimizer steps over the batches of the job."""
+
     workers: int  # that the job has started with: TRL's processes
     accumulation: int
     parts: int = 1  # micro-batches of a generation
@@ -31,17 +33,17 @@ class Schedule:
 
     @property
     def period(self) -> int:
-        """Micro-steps from one generation to the next."""
+        """The number of micro-steps from one generation to the next."""
         return self.parts * self.iterations
 
     @property
     def micro_steps(self) -> int:
-        """Micro-steps of a batch."""
+        """The number of micro-steps in a batch."""
         return math.gcd(self.accumulation, self.period)
 
     @property
     def repeats(self) -> int:
-        """Batches that use the same generation."""
+        """The number of batches that use the same generation."""
         return self.period // self.micro_steps
 
     @property
@@ -49,7 +51,10 @@ class Schedule:
         return self.workers * self.accumulation // self.micro_steps
 
     def generation_use(self, batch: int) -> GenerationUse:
-        """`batch`: its number in the epoch. The batches of all processes for the same micro-steps are adjacent."""
+        """Return which generation a batch uses, given the batch's number in the epoch.
+
+        The batches of all processes for the same micro-steps are adjacent.
+        """
         turn, process = divmod(batch, self.workers)
         micro_step = turn * self.micro_steps
         cycle, offset = divmod(micro_step, self.period)
@@ -66,7 +71,10 @@ class Schedule:
 
 
 def check_generation_batch(args: Any, workers: int) -> None:
-    """For a config of TRL, before it derives its sizes."""
+    """Raise NotElastic if a config of TRL would spread the completions of a prompt over several workers.
+
+    Call this before the config derives its sizes.
+    """
     if not all(hasattr(args, name) for name in ("generation_batch_size", "steps_per_generation", "num_generations")):
         return
     parts = args.steps_per_generation or args.gradient_accumulation_steps

@@ -61,14 +61,17 @@ class WrongWeights(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Weights:
-    """What the servers are to generate with; `send` sends it through a client of TRL that is connected."""
+    """The weights that the servers are to generate with; `send` sends them through a connected client of TRL."""
 
     model: torch.nn.Module
     device: torch.device
     send: Callable[[VLLMClient], None]
 
     def name(self) -> str:
-        """The same on all workers. It includes the run: a trainer without elaswave changes weights, but not names."""
+        """Return a name for the present weights, from their digest, that is the same on all workers.
+
+        It includes the run, as a trainer without elaswave changes a server's weights, but not their name.
+        """
         folder = current_run_folder()
         run = _FALLBACK_RUN_NAME if folder is None else of_first_training(folder).name
         digest = digest_of_all({name: flat(parameter) for name, parameter in self.model.named_parameters()})
@@ -83,7 +86,10 @@ class Client(VLLMClient):
         super().__init__(base_url=url)
 
     def check_server(self, *_: Any, **__: Any) -> None:
-        """TRL calls this between making its own session and the first request, and would wait without a limit."""
+        """Install the given session in place of TRL's check of the server, which would wait without a limit.
+
+        TRL calls this between creating its own session and the first request.
+        """
         self.session: Any = self._first_session
 
     def _get(self, url: str, **options: Any) -> Any:
@@ -93,7 +99,7 @@ class Client(VLLMClient):
         return _content_of(self.session.post(url, **options), self.base_url)
 
     def weights_name(self) -> str | None:
-        """None while the server waits for weights."""
+        """Return the name of the server's weights; None while the server waits for weights."""
         try:
             response = self.session.get(f"{self.base_url}/weight_info", WEIGHT_INFO_S)
         except NoAnswer:
@@ -121,7 +127,7 @@ def _content_of(response: Any, url: str) -> Any:
 
 
 def _is_name_of(name: str | None, wanted: str) -> bool:
-    """Whether the name that a server tells is that of the wanted weights, whoever has sent them."""
+    """Return whether the name that a server reports is that of the wanted weights, whoever has sent them."""
     return name is not None and name.rpartition(" ")[0] == wanted
 
 
@@ -129,7 +135,7 @@ class Server:
     """A generation server.
 
     Attributes:
-        loss: why this worker takes the server for lost; None if it doesn't.
+        loss: the error for which this worker considers the server failed; None if it considers it healthy.
     """
 
     def __init__(self, url: str, group_port: int) -> None:
@@ -150,7 +156,10 @@ class Server:
         self._has_returned = in_background(partial(self._await_return, loss))
 
     def is_usable(self) -> bool:
-        """Whether it is worth a request; this never waits, so a server that hangs holds up no later step."""
+        """Return whether the server is worth a request.
+
+        This never waits, so a server that hangs holds up no later step.
+        """
         if self.loss is None or self._has_returned is None:
             return True
         if self._has_returned.done() and not self._has_returned.result():
@@ -158,7 +167,10 @@ class Server:
         return self._has_returned.done() and self._has_returned.result()
 
     def _await_return(self, loss: ServerLost) -> bool:
-        """Whether the lost server comes back soon. A stuck one always says it is healthy, so it must show a restart."""
+        """Poll a failed server for a while, and return whether it has come back.
+
+        A stuck server always says that it is healthy, so it must show a restart.
+        """
         for _ in range(RETURN_POLLS):
             time.sleep(RETURN_POLL_S)
             with suppress(ServerLost):
@@ -192,7 +204,7 @@ class Server:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def update_weights(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
-        """See to it that the server has the weights, whose name is `wanted`. Raises ServerLost."""
+        """Send the weights named `wanted` to the server, unless it has them. Raises ServerLost if it fails."""
         with _sender_lock(self.url, timeout_s, on_wait) as on_wait_with_lock:
             try:
                 self._try_update(weights, wanted, timeout_s, on_wait_with_lock)
@@ -206,6 +218,7 @@ class Server:
                     raise
 
     def _try_update(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
+        """Make one attempt to send the weights. End this worker if a failed broadcast blocks its device."""
         call = Call(self.url, partial(self._send, weights, wanted), timeout_s)
         try:
             call.result(on_wait)
@@ -217,6 +230,7 @@ class Server:
             raise
 
     def _send(self, weights: Weights, wanted: str, session: Session) -> None:
+        """Send the weights and their name unless the server has them, connecting to it first if need be."""
         client = self._weights_client or Client(self.url, session)
         client.session = session
         present = client.weights_name()
@@ -250,7 +264,7 @@ class Server:
 
 
 def _free_port(preferred: int) -> int:
-    """The port that the script has chosen, unless another worker of this host listens there."""
+    """Return the port that the script has chosen, or a free one if another worker of this host listens there."""
     try:
         listener = socket.create_server(("", preferred))
     except OSError:
@@ -260,7 +274,10 @@ def _free_port(preferred: int) -> int:
 
 
 def _end_worker(url: str) -> None:
-    """A broadcast that waits for a dead server blocks the device for good. The others finish the step at once."""
+    """Kill this worker, as a broadcast that waits for a dead server blocks its device for good.
+
+    The other workers then finish the step at once.
+    """
     worker_log.warning(
         f"generation server {url} failed while it got weights, which blocks this worker's device; it ends"
     )
@@ -302,6 +319,10 @@ def _open_lock(url: str) -> int:
 
 
 def _await_lock(descriptor: int, url: str, deadline: Deadline, on_wait: Callable[[], None]) -> None:
+    """Wait for a server's lock, or until its holder has shown no sign of life for `FROZEN_S`.
+
+    Raises ServerLost at the deadline.
+    """
     sign_of_life = b""
     silence = Deadline(FROZEN_S)
     while not silence.passed():
