@@ -1,6 +1,7 @@
-"""The TrainingArguments of transformers in a job. Scripts may make them before they import the Trainer.
+"""Patches that make the `TrainingArguments` of transformers work in an elastic job.
 
-Models import their module, too. So nothing is hidden from a script until it makes them.
+Scripts may create the arguments before they import the Trainer. Models import the arguments' module, too, so the
+launcher is not hidden from a script until it creates them.
 """
 
 from typing import Any
@@ -42,7 +43,11 @@ __all__ = ["TrainingArguments"]
 
 
 def choose_device(args: Any) -> torch.device:
-    """Replaces the method that would create a process group, take the first GPU for the model, and count all."""
+    """Return this worker's own device, and make the arguments count one GPU.
+
+    This replaces `_setup_devices`, which would create a process group, take the first GPU for the model, and count all
+    GPUs.
+    """
     launched.hide_launcher()
     device = _choose_device(args)
     if device.type != "cuda" or launched.device_index is None:
@@ -53,7 +58,10 @@ def choose_device(args: Any) -> torch.device:
 
 
 def post_init(args: Any) -> None:
-    """The configs of TRL call this before they derive their own sizes."""
+    """Hide the launcher and any request for sharding, then run the original `__post_init__`.
+
+    The configs of TRL call this before they derive their own sizes.
+    """
     launched.hide_launcher()  # from here on, a refusal lets an unedited script keep its own processes
     if sharding := take_sharding(args):  # DeepSpeed would start with the arguments, or with the next model
         keep_weights_in_files(sharding)
@@ -65,7 +73,11 @@ def post_init(args: Any) -> None:
 
 
 def parallel_mode(args: Any) -> ParallelMode:
-    """Scripts and libraries decide by it what they train, as sentence-transformers drops an incomplete round."""
+    """Return `DISTRIBUTED` if the world size is above 1, unless transformers itself asks.
+
+    Scripts and libraries decide by the mode what they train; sentence-transformers, for example, drops an incomplete
+    round.
+    """
     mode = _parallel_mode.__get__(args)
     if launched.world.size == 1 or calling_package() in (None, "transformers"):
         return mode

@@ -66,7 +66,7 @@ def name_tensorboard_folder(callbacks: Iterable[Any], output_dir: str) -> None:
 
 
 def _is_built_in(callback: Any) -> bool:
-    """One of transformers, or derived from one, as the progress bar of ms-swift."""
+    """Return whether a callback's class is from transformers, or derived from one, as ms-swift's progress bar is."""
     kinds = {*type(callback).__mro__} - {transformers.TrainerCallback, ExportableState}
     return any(kind.__module__.startswith("transformers.") for kind in kinds)
 
@@ -75,7 +75,7 @@ _AnyTrainer: Any = object  # tells type checkers that the attributes of `Elastic
 
 
 class Elastic(_AnyTrainer):
-    """Makes a Trainer elastic; put it first among the bases of a class.
+    """A mixin that makes a Trainer elastic; put it first among the bases of a class.
 
     Args:
         job: the job to train in, for any number of trainings; without one, `train` creates a job that ends with it.
@@ -108,12 +108,15 @@ class Elastic(_AnyTrainer):
         self.accelerator.prepare_data_loader = partial(prepare_whole, self.accelerator.prepare_data_loader)
 
     def _get_dataloader(self, *args: Any, **more: Any) -> Any:
-        """See transformers. Every worker has the same loader."""
+        """Create a loader as for a single process, so that every worker has the same loader."""
         with world.alone():
             return super()._get_dataloader(*args, **more)
 
     def _move_model_to_device(self, model: Any, device: Any) -> None:
-        """See transformers. Models that will be sharded go there block by block, unless TRL uses them before."""
+        """Move a model to the device, unless it will be sharded.
+
+        Such a model goes there block by block later, unless TRL uses it before it is sharded.
+        """
         if self.__sharding is None or getattr(self.args, "precompute_ref_log_probs", False):
             super()._move_model_to_device(model, device)
         else:
@@ -144,7 +147,10 @@ class Elastic(_AnyTrainer):
         self.state.is_local_process_zero = True if world.leads_other_node else value
 
     def __take_over(self) -> None:
-        """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
+        """Take over the logging after the main worker has failed.
+
+        Only that worker had progress bars and loggers open, so the built-in callbacks are started again here.
+        """
         self.__update_role()
         set_verbosity(self.args.get_process_log_level())
         for callback in filter(_is_built_in, self.callback_handler.callbacks):
@@ -154,6 +160,7 @@ class Elastic(_AnyTrainer):
             self.__call_on_train_begin(_is_built_in)
 
     def __call_on_train_begin(self, is_called: Callable[[Any], bool]) -> None:
+        """Call `on_train_begin` of the callbacks that `is_called` selects."""
         handler = self.callback_handler
         all_callbacks = handler.callbacks
         handler.callbacks = [*filter(is_called, all_callbacks)]
@@ -163,7 +170,7 @@ class Elastic(_AnyTrainer):
             handler.callbacks = all_callbacks
 
     def log(self, logs: dict[str, Any], *args: Any, **more: Any) -> None:
-        """See transformers. If the main worker is lost before it has logged this, its successor does."""
+        """Log as the Trainer does. If the main worker fails before it has logged this, its successor logs it."""
         role.claim_main_task()
         self.__update_role()
         if self.__is_training and logs.get("grad_norm") == 0:  # a successor has only now got the true one
@@ -174,7 +181,7 @@ class Elastic(_AnyTrainer):
     # -- the job -----------------------------------------------------------------------------------------------
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **more: Any) -> Any:
-        """See transformers. Every worker calls this equally often."""
+        """Run the Trainer's training in an elastic job. Every worker must call this equally often."""
         check_assigned_methods()
         resume = finished_checkpoint(resume_from_checkpoint, self.args.output_dir)
         ends_job = not self.__has_given_job and self.__sharding is None
@@ -208,12 +215,13 @@ class Elastic(_AnyTrainer):
         return job_for_sharded_models(self.args.seed)
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
-        """Not elastic: trials have different lengths."""
+        """Raise NotElastic, as the trials of a search have different lengths."""
         reason = "is not elastic"
         remedy = "search with transformers' own Trainer, then train with this one"
         raise NotElastic("trainer", "hyperparameter_search", reason, remedy)
 
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
+        """Restore the job's data from the checkpoint, choose how steps are computed, and run the Trainer's loop."""
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = saved.get("workers", self.__workers)
         self.__scales.workers = self.__workers
@@ -232,7 +240,7 @@ class Elastic(_AnyTrainer):
             return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
-        """See transformers. Here a step has the batches of all workers."""
+        """Let the Trainer count its steps and epochs, with steps that have the batches of all workers."""
         self.__loader = self.__computation.loader(dataloader)
         self.__data = EpochData(self.__loader, self.__workers, self.__sharding.group_size if self.__sharding else 1)
         job_args = copy.copy(args)
@@ -241,13 +249,21 @@ class Elastic(_AnyTrainer):
             return super().set_initial_training_values(job_args, self.__data.as_counted())
 
     def get_total_train_batch_size(self, args: Any) -> int:
-        """See transformers; `set_initial_training_values` passes arguments that count the batches of the job."""
+        """Return the number of samples in a step, over all workers.
+
+        `set_initial_training_values` passes a copy of the arguments whose accumulation counts the batches of the whole
+        job.
+        """
         if args is self.args or self.__computation is None:
             return super().get_total_train_batch_size(args)
         return self._train_batch_size * args.gradient_accumulation_steps * self.__computation.micro_steps
 
     def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, resume: Any, trial: Any) -> Any:
-        """Enter the job together with the others. A new worker then has their state, and continues where they are."""
+        """Enter the job together with the other workers, and wait for the first step.
+
+        A new worker then has their state, and continues where they are. Returns the number of finished epochs, and 0
+        steps to skip.
+        """
         super()._init_training_state(max_steps, per_epoch, epochs, resume, trial)
         self.state.stateful_callbacks.setdefault(Scales.__name__, {})  # a stock Trainer's checkpoint lacks it
         job = self.__job
@@ -306,7 +322,7 @@ class Elastic(_AnyTrainer):
         return epochs_trained, 0  # the Trainer skips no steps of the epoch: the job does
 
     def __shard_models(self, max_steps: int) -> list[Any] | None:
-        """Returns the sharded models besides the trained one; None without sharding."""
+        """Shard the models, and return the sharded ones besides the trained model; None without sharding."""
         if self.__sharding is None:
             return None
         from elaswave.integrations.trainer.sharded_files import ShardedFiles
@@ -318,6 +334,7 @@ class Elastic(_AnyTrainer):
         return others
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
+        """Return what `_init_training_state` has already prepared, before it entered the job."""
         return self.__prepared
 
     # -- steps -------------------------------------------------------------------------------------------------
@@ -386,7 +403,10 @@ class Elastic(_AnyTrainer):
         leave_if_abandoned(self.__job)
 
     def __is_offered_again(self, step: Step) -> bool:
-        """With a sharded model, only the job's next step tells whether this one has counted."""
+        """Return whether a failure has undone this step, so that the job offers it again.
+
+        With a sharded model only the job's next step tells that, so it is fetched here.
+        """
         if self.__sharding is None:
             return False
         if self.control.should_training_stop:
@@ -395,14 +415,17 @@ class Elastic(_AnyTrainer):
         return self.__next_step is not None and self.__next_step.number <= step.number
 
     def __precedes_epoch(self, step: Step) -> bool:
-        """Whether callbacks see an epoch begin next. A replay may have skipped steps behind this one."""
+        """Return whether callbacks see an epoch begin after this step. A replay may have skipped later steps."""
         following = self.__next_step
         if following is None or following.number == step.number + 1:
             return step.ends_epoch
         return following.batches.start == 0
 
     def __begin_again(self, step: Step, trial: Any, ignore_keys_for_eval: Any) -> None:
-        """What the Trainer does before the first step of a training or an epoch was undone with that step."""
+        """Repeat what the Trainer does before the first step of a training or an epoch.
+
+        A failure has undone that work together with the step.
+        """
         self.__is_best_loaded = False
         self.__update_role()
         is_at_start = self.__progress.is_at_start
@@ -414,7 +437,10 @@ class Elastic(_AnyTrainer):
             self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
 
     def _finalize_training(self, *args: Any, **more: Any) -> Any:
-        """See transformers. If a callback has ended the training of a sharded model, the next step is open."""
+        """Leave the job's loop, wait for background saves, and let the Trainer finish.
+
+        If a callback has ended the training of a sharded model, the job's next step is still open.
+        """
         if self.__next_step is not None:
             self.__next_step = None
             self.__steps = iter(())
@@ -431,7 +457,7 @@ class Elastic(_AnyTrainer):
         self._tr_loss += loss
 
     def __update_weights(self, model: Any) -> None:
-        """Clip, and step the optimizer and scheduler. A successor may get the true norm at any of these."""
+        """Clip the gradients, and step the optimizer and scheduler. A successor may get the true norm meanwhile."""
         norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
         self.__progress.last_update = self._get_grad_norm(model, grad_norm=norm), None
         self.control = self.callback_handler.on_pre_optimizer_step(self.args, self.state, self.control)
@@ -446,7 +472,7 @@ class Elastic(_AnyTrainer):
     # -- evaluation --------------------------------------------------------------------------------------------
 
     def _evaluate(self, *args: Any, skip_scheduler: bool = False, **more: Any) -> Any:
-        """See transformers. Skipped on a new worker, if the others evaluated before their first step."""
+        """Evaluate as the Trainer does. A new worker skips the evaluation that came before the first step."""
         if skip_scheduler and self.__progress.is_newcomer:
             return {}
         with suppress(StepAbandoned) if skip_scheduler else nullcontext():
@@ -454,7 +480,10 @@ class Elastic(_AnyTrainer):
         return {}  # it is repeated with the first step
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
-        """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
+        """Run the Trainer's evaluation loop for all ranks.
+
+        While the job trains, its workers share the batches; a new worker only gets the result.
+        """
         role.pass_barrier()
         plain_loop = super().evaluation_loop
         if self.__sharded_files is not None:
@@ -470,11 +499,15 @@ class Elastic(_AnyTrainer):
     # -- files -------------------------------------------------------------------------------------------------
 
     def _load_from_checkpoint(self, checkpoint: str, *args: Any, **more: Any) -> None:
-        """See transformers. Weights that are sharded, here or in the checkpoint, are loaded with the optimizer."""
+        """Load a checkpoint's weights, unless they are sharded here or in the checkpoint.
+
+        Sharded weights are loaded with the optimizer.
+        """
         if self.__sharding is None and shards_in(checkpoint) is None:
             super()._load_from_checkpoint(checkpoint, *args, **more)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        """Load the optimizer and the scheduler, and the weights that `_load_from_checkpoint` has left out."""
         files = self.__sharded_files
         if (shards := shards_in(checkpoint)) is not None:
             if files is None:
@@ -495,11 +528,17 @@ class Elastic(_AnyTrainer):
         leave_if_abandoned(self.__job)
 
     def __replace_lost_checkpoint(self, model: Any, step: Step, trial: Any) -> None:
-        """Shards are written in the background. A new worker doesn't replay this, so callbacks aren't told of it."""
+        """Save a checkpoint if a failure has interrupted the background write of the last one's shards.
+
+        A new worker doesn't replay this, so callbacks aren't told of it.
+        """
         ShardedRuntime(self.__job).replace_lost_save(step, partial(self._save_checkpoint, model, trial))
 
     def __save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False) -> None:
-        """The main worker writes for all; if it fails meanwhile, the next one does. Each worker adds its shard."""
+        """Save a checkpoint: the main worker writes the Trainer's files, and each worker adds its shard, if any.
+
+        If the main worker fails meanwhile, the next one writes.
+        """
         self.__scales.update_from_job()
 
         def save_checkpoint() -> dict[str, Any]:
@@ -518,7 +557,7 @@ class Elastic(_AnyTrainer):
         files.save_shards(folder, is_at_stop=is_at_stop)
 
     def save_model(self, output_dir: str | None = None, *args: Any, **more: Any) -> None:
-        """See transformers. With a sharded model all workers call this, as with FSDP."""
+        """Save the model as the Trainer does. With a sharded model all workers must call this, as with FSDP."""
         save = partial(super().save_model, output_dir, *args, **more)
         if self.__sharded_files is None or self.__sharded_files.is_writing:
             save()
@@ -534,7 +573,10 @@ class Elastic(_AnyTrainer):
             self.__runtime.confirm_owner()  # the large files are written; next the Trainer deletes older ones
 
     def __load_best_in_step(self) -> None:
-        """Sharded weights that change after the last step would have no snapshots."""
+        """Load the best checkpoint into a sharded model within the last step, if the arguments ask for it.
+
+        Sharded weights that change after the last step would have no snapshots.
+        """
         is_due = self.control.should_training_stop and self.args.load_best_model_at_end
         if is_due and self.__sharding is not None and self.state.best_model_checkpoint is not None:
             self._load_best_model()
@@ -553,7 +595,7 @@ class Elastic(_AnyTrainer):
         return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
 
     def __save_shards_at_stop(self) -> str:
-        """The same on all workers."""
+        """Save the last step of a sharded model when the job was told to stop. All workers call this."""
         runtime = ShardedRuntime(self.__job)
         runtime.wait_for_saves()
         if not any(runtime.gather_at_stop(self.__is_saved())):
@@ -561,7 +603,10 @@ class Elastic(_AnyTrainer):
         return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
 
     def __is_saved(self) -> bool:
-        """A stop doesn't write over this step's checkpoint: a kill follows soon, and it may be the only one."""
+        """Return whether the present step has a complete checkpoint already.
+
+        A stop must not write over it: a kill follows soon, and it may be the only checkpoint.
+        """
         saved_step = self.__runtime.saved_step
         return 0 < saved_step == self.state.global_step and self.__checkpoint_folder.is_dir()
 
