@@ -120,7 +120,7 @@ class PipelineCalls:
 
         Args:
             make: an optimizer of torch over the model's parameters, or a function: parameter groups -> optimizer.
-            model: what `pipeline` returned.
+            model: the handle that `pipeline` returned.
             groups: if `make` is a function: (name, shape) of a parameter -> options of its group, or None to freeze it.
                 By default only matrices have weight decay.
             schedule: the optimizer's scheduler, or a function optimizer -> scheduler; the job steps it. Without one,

@@ -54,8 +54,8 @@ def join(
 
     Args:
         config: the settings, the same on every worker; the defaults if None.
-        loggers: get the metrics of every step, on one worker: objects with `log(values, step=...)`, or functions that
-            create one, such as `wandb.init`.
+        loggers: trackers that get the metrics of every step, on one worker: objects with `log(values, step=...)`, or
+            functions that create one, such as `wandb.init`.
         callbacks: objects with methods such as `on_step_committed(event)`, called on every worker.
 
     Raises:
@@ -197,9 +197,10 @@ class Job(Handle, PipelineCalls, FormerNames):
         Args:
             loader: a DataLoader, the same on every worker, without a `DistributedSampler`.
             batches_per_step: the global batch, in batches of the loader. An epoch's last step may have fewer.
-            epochs: passes over the data; one by default, and always for iterable data.
+            epochs: number of passes over the data; one by default, and always for iterable data.
             steps: number of steps, in place of `epochs`.
-            after: to resume from a checkpoint of your own: its `job.position`, or how many steps of this loop are done.
+            after: where to resume from a checkpoint of your own: its `job.position`, or how many steps of this loop are
+                done.
             epoch: number of the first epoch, so that several loops shuffle as one long loop would. By default every
                 loop has its own order.
             limit: number of batches to use from each epoch; all by default.
@@ -369,7 +370,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         is not called for a failure.
 
         Args:
-            save: saves within seconds, and returns a text that tells the user how to resume.
+            save: a function that saves within seconds, and returns a text that tells the user how to resume.
 
         Example:
             def save():

@@ -23,7 +23,7 @@ class Keys:
     """The keys of a config. Each is taken by its reader, known to change no result, or refused: none gets lost.
 
     Args:
-        source: precedes a key in messages, such as "fsdp_config.".
+        source: the prefix of a key in messages, such as "fsdp_config.".
     """
 
     def __init__(self, config: Any, source: str) -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from elaswave.base.clock import Deadline
 
 UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EINVAL, errno.EXDEV})
-"""How file systems refuse an operation that they lack."""
+"""The error numbers with which file systems refuse an operation that they lack."""
 CLAIM_TIMEOUT_S = 10.0  # after which a writer that has claimed a name is taken for dead
 POLL_S = 0.02
 
@@ -27,7 +27,7 @@ def write_file(
     """Write a file under a hidden name beside `path`, and give it its name when it is complete.
 
     Args:
-        path: its folder must exist.
+        path: the file to write; its folder must exist.
         content: text, or a function that creates the file, or a link, at the path that it is given.
         is_durable: the content is on the disk before the name is, so that a power failure leaves no torn file.
         overwrites: if false, a file that is there stays; of several writers, the first one wins.

@@ -22,7 +22,7 @@ NOT_INITIALIZED = 3
 MULTIPROCESSOR_COUNT = 16
 CAPABILITY_MAJOR = 75
 CAPABILITY_MINOR = 76
-"""An error and three attributes of `cuda.h`."""
+"""Numbers from `cuda.h`: the error `NOT_INITIALIZED`, and three attributes of a device."""
 
 
 class GpuModel(NamedTuple):

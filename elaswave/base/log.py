@@ -10,11 +10,12 @@ import os
 import sys
 
 log = logging.getLogger("elaswave")
-"""In the write sandbox its messages are hidden with the script's output: the other workers have printed the same."""
+"""The package's logger. In the write sandbox its messages are hidden with the script's output: the other workers have
+printed the same."""
 worker_log = log.getChild("worker")
-"""For what only this process can tell. Shown in the write sandbox, too."""
+"""The logger for messages that only this process can give. They are shown in the write sandbox, too."""
 agent_log = log.getChild("launch")
-"""For torchrun's agent. Under `elaswave run` it shows errors only, since the command prints the run's events."""
+"""The logger of torchrun's agent. Under `elaswave run` it shows errors only, as the command prints the run's events."""
 
 
 class TerminalHandler(logging.Handler):

@@ -9,7 +9,8 @@ from elaswave.errors import ElasWaveError
 
 TOLD_MAX = 20
 BOOKKEEPING = ("elaswave.script.variables.", "elaswave.script.replay.inspection", "elaswave.script.loop.admission")
-"""Beginnings of the modules whose work only serves a recovery, so that no script would fail there without the job."""
+"""Name prefixes of the modules whose work only serves a recovery, so that no script would fail there without the
+job."""
 
 _told = set[str]()
 

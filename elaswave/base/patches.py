@@ -26,12 +26,13 @@ class Patch:
     """One way in which ElasWave depends on the inside of foreign code.
 
     Attributes:
-        replaces: what it assigns to, such as `torch:Tensor.item`; `torch.optim:*.step` for all classes of a module.
+        replaces: the names that the patch assigns to, such as `torch:Tensor.item`; `torch.optim:*.step` for all classes
+            of a module.
         reads: private names and internals that it relies on, in the same form; `Class.{_a, _b}` stands for several.
             An attribute of instances is named with the class or function that assigns it.
         since: further `reads` that older releases lack, each with the release from which it is required.
         rewrites: methods in whose place our own code runs, each with the digests of its tested sources.
-        reason: what would go wrong without it.
+        reason: what would go wrong without the patch.
         tested: the key of `releases.TESTED` with the releases that it was tested with.
         switch: how to turn it off, and what that costs.
     """

@@ -30,9 +30,10 @@ class Releases(NamedTuple):
 
 PYTHON = Releases((3, 11), (3, 15))
 TORCH = Releases((2, 7), (2, 16))
-"""The oldest is the first whose torchrun loads rendezvous handlers from entry points."""
+"""The tested releases of torch. The oldest is the first whose torchrun loads rendezvous handlers from entry points."""
 TORCH_FOR_FSDP = Releases((2, 13), TORCH.newest)
-"""Resharding in place sets private fields of FSDP2. One that a later release adds would keep a stale value."""
+"""The releases of torch that are tested with FSDP2. Resharding in place sets its private fields, and a field that a
+later release adds would keep a stale value."""
 TESTED = {
     "python": PYTHON,
     "torch": TORCH,
@@ -52,7 +53,7 @@ TESTED = {
     "torchao": Releases((0, 17), (0, 18)),
     "triton": Releases((3, 9), (3, 9)),
 }
-"""What is patched or subclassed; the first word is the name of its package."""
+"""The tested releases of all that is patched or subclassed; the first word of a key is the name of the package."""
 NEWEST_TESTED = {
     "transformers": "5.27.1",
     "accelerate": "1.16.0",
@@ -63,7 +64,7 @@ NEWEST_TESTED = {
     "torchtitan": "0.3.0",
     "nemo-automodel": "0.7.0",
 }
-"""To be installed if a later fix within the tested range doesn't fit."""
+"""The newest tested version of each package, which is advised if a later fix within the tested range doesn't fit."""
 TRANSFORMERS_REMEDY = "install transformers 5.25 or newer, or a newer torch"
 
 

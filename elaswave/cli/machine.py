@@ -92,7 +92,7 @@ class Machine:
     port: int | None  # the port to check
     port_problem: str  # why a job can't listen on it
     huge_pages: str | None = _fact(lambda: (kernel_text(HUGE_PAGES) or "").partition("[")[2].partition("]")[0] or None)
-    """`always`, `madvise` or `never`; the chosen one has brackets."""
+    """The kernel's mode of huge pages: `always`, `madvise` or `never`; in the kernel's file, that one has brackets."""
     clock_source: str | None = _fact(lambda: kernel_text(CLOCK_SOURCE))
     is_clock_synchronized: bool | None = _fact(lambda: _synchronized())  # the wall clock
     open_files: int = _fact(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[1])  # a job raises the soft limit

@@ -35,7 +35,7 @@ from elaswave.run.run_folder import EVENTS_FOLDER
 
 DEFAULT_WORKERS = 2  # default number of workers without accelerators: the job can continue when one is lost
 ACCELERATOR_FILES = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
-"""Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
+"""Patterns for the device files of NVIDIA's, WSL's, AMD's, Intel's and other accelerator drivers."""
 UNKNOWN_COUNT = 10**9  # stands for numbers of steps and batches, which only the script knows
 OPTION_OF_SETTING = {"run.name": "name", "run.folder": "runs", "elasticity.spares": "spares"}
 

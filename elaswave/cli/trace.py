@@ -84,7 +84,7 @@ class Player:
     """Starts and ends agents as the periods of a trace say.
 
     Attributes:
-        is_over: the trace has ended, or the job has by itself.
+        is_over: the trace has ended, or the job has ended by itself.
     """
 
     def __init__(self, config: Config, workers: Sequence[int], replay: TraceReplay) -> None:

@@ -12,7 +12,7 @@ from elaswave.launch.worker.trial_course import STEPS
 from elaswave.launch.worker.trial_observers import Observation, Subject
 
 Series = Mapping[int, float]
-"""By step. An evaluation has the step that it follows, or 0."""
+"""Observed values by step. An evaluation has the step that it follows, or 0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

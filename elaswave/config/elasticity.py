@@ -66,7 +66,7 @@ class Elasticity(Section):
     """Replace a worker that blocks others without progress for this many step times; 0 disables. Work of unknown
     duration, such as a first step, gets three quarters of `collective_timeout_s`: see docs/troubleshooting.md."""
     hang_s: Seconds = 10.0
-    """Lower bound of that limit; capped at three quarters of `collective_timeout_s`."""
+    """Lower bound of the time limit that `hang_factor` gives; capped at three quarters of `collective_timeout_s`."""
     on_hang: Annotated[Literal["auto", "replace", "warn"], Field(repr=False)] = "auto"
     """What follows when a worker [hangs](troubleshooting.md#hangs), after its stacks were saved: `replace` it, or only
     `warn`. `auto` replaces a worker of a job, and warns of an unedited script that keeps its own processes."""
@@ -93,7 +93,7 @@ class Elasticity(Section):
     """`aws`, `gcp` or `azure`: every second, ask this cloud whether it is about to take the machine back, and treat
     that like SIGTERM. Empty: ask nobody."""
     metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$", repr=False)] = "http://169.254.169.254"
-    """Where that cloud's metadata service answers."""
+    """URL of the metadata service of `spot_cloud`."""
     young_s: Annotated[float, Field(ge=0)] = 30.0
     """Crash-loop backoff: after four workers in a row fail within this time of joining, the next replacement is delayed
     by 2 s, doubling up to a minute; not while the job is paused. 0 disables."""

@@ -9,7 +9,8 @@ from elaswave.config.schema import Config
 from elaswave.errors import ConfigError
 
 SETTINGS_VARIABLE = "ELASWAVE_SETTINGS"
-"""Settings as on a command line. `elaswave run` passes its options in it; they win over those of the script."""
+"""The environment variable with settings as on a command line. `elaswave run` passes its options in it; they win over
+the script's settings."""
 
 
 class Given(NamedTuple):

@@ -36,7 +36,7 @@ class Parallelism(Section):
     virtual_stages: PositiveInt = 1
     """Interleaved schedule: V model chunks per stage; stage c % P computes chunk c."""
     schedule: Schedule = Schedule.ONE_F_ONE_B
-    """`gpipe`, `1f1b` or `1f1b-split`."""
+    """Pipeline schedule: `gpipe`, `1f1b` or `1f1b-split`."""
     fluid: bool = False
     """Choose stage boundaries per replica and micro-batch, so that replicas with fewer workers finish at the same time;
     layers at a boundary are held twice."""
@@ -67,8 +67,8 @@ class Planner(Section):
     """Redistribution of work after failures, and detection of stragglers."""
 
     policy: PolicyName = PolicyName.ELASWAVE
-    """`elaswave`; or, for comparison, the decisions of `torchft`, `recycle`, `oobleck` or `restart`. Policies that need
-    whole replicas leave other workers idle, and end the job when none is whole."""
+    """Recovery policy: `elaswave`; or, for comparison, the decisions of `torchft`, `recycle`, `oobleck` or `restart`.
+    Policies that need whole replicas leave other workers idle, and end the job when none is whole."""
     measure_steps: Count = 8
     """Steps between exchanges of measured layer times, which later plans use; 0: never."""
     slow_factor: Annotated[float, Field(gt=1, le=100)] = 1.5
@@ -128,7 +128,7 @@ class Dvfs(Section):
     """
 
     backend: DvfsBackend = DvfsBackend.OFF
-    """`off`, `simulated` (slows a worker down as its clock says), `nvml` or `cpufreq`."""
+    """How clocks are set: `off`, `simulated` (slows a worker down as its clock says), `nvml` or `cpufreq`."""
     nominal_mhz: Count = 0
     """Reference clock of all values below; 0: the device's current one (simulated: 1000)."""
     min_mhz: Count = 0
@@ -148,7 +148,7 @@ class Dvfs(Section):
     knee: Annotated[float, Field(gt=0, lt=1)] = 0.625
     """Clock, as a share of the nominal one, below which the voltage is constant."""
     knee_voltage: Annotated[float, Field(gt=0, le=1)] = 0.7
-    """Voltage there, as a share of that at the nominal clock."""
+    """Voltage at `knee`, as a share of the voltage at the nominal clock."""
     simulated_caps: Annotated[str, Field(pattern=r"^(\d+:\d+(,\d+:\d+)*)?$")] = ""
     """Simulated thermal limits as rank and highest clock, such as `2:900,3:0`; 0: the device rejects every request."""
 

@@ -22,7 +22,7 @@ from elaswave.config.training import FILE_SOURCES, SOURCES, Denormals
 from elaswave.errors import ConfigError
 
 FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": Denormals.KEEP.value}}
-"""Former behaviour, for settings whose default differs from it."""
+"""By section, the values that keep the behaviour of runs older than a setting, where its default would change it."""
 OTHER_PARALLELISMS = {
     ("tp", "tensor"): "pipelines have no tensor parallelism; a sharded model has it, see docs/sharded.md",
     ("cp", "context", "sp", "sequence"): "pipelines have no context or sequence parallelism; see docs/sharded.md",
@@ -30,7 +30,7 @@ OTHER_PARALLELISMS = {
     ("pp", "pipeline"): "unknown key; the number of pipeline stages is parallelism.stages",
     ("dp", "data"): "leave it out: workers beyond parallelism.stages are data parallel",
 }
-"""Answers to the keys of other frameworks, by their first word."""
+"""Explanations for config keys that ask for the parallelism of other frameworks, by the key's first word."""
 
 
 def check_file(key: str, path: str | Path, *, suffix: str = "", may_be_pipe: bool = True) -> None:

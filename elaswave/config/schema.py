@@ -30,8 +30,9 @@ class Checkpoint(Section):
     keep: PositiveInt = 2
     """Number of checkpoints to keep."""
     keep_older: Annotated[Count, Field(le=30, repr=False)] = 4
-    """Further ones, 2, 4, 8... intervals old, to roll back to after [silent data corruption](wrong_results.md). They
-    are kept while a training runs with `elasticity.recheck`; none if you set `keep`, but not this."""
+    """Number of older checkpoints, 2, 4, 8... intervals old, to roll back to after [silent data
+    corruption](wrong_results.md). They are kept while a training runs with `elasticity.recheck`; none if you set
+    `keep`, but not this."""
     folder: str = ""
     """Shared storage if the job spans hosts, or a URL such as `s3://bucket/run`. Empty: `checkpoints` in the run
     folder."""
@@ -60,7 +61,7 @@ class Run(Section):
     """The run folder, progress and trackers."""
 
     name: str = "run"
-    """Part of the folder's name."""
+    """Name of the run; part of its folder's name."""
     folder: str = "runs"
     """Parent of all run folders; shared storage if the job spans hosts."""
     progress: bool = True
@@ -70,7 +71,8 @@ class Run(Section):
     loggers: tuple[str, ...] = ()
     """Trackers: `package.module:name` of a function that creates an object with `log(values, step=...)`."""
     callbacks: tuple[str, ...] = ()
-    """`package.module:Class` with methods such as `on_step_committed(event)` and `on_recovery(event)`."""
+    """Event callbacks: `package.module:Class` with methods such as `on_step_committed(event)` and
+    `on_recovery(event)`."""
     tensorboard: bool = False
     """Write scalars for TensorBoard into the run folder."""
     opentelemetry: bool = False

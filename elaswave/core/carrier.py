@@ -57,7 +57,7 @@ SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier 
 VIEW_S = 2 * LEFT_BEHIND_S  # after a process group fails, wait this long for news of a failed member
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
 FORMING_PAUSES_S = (0.1, 0.2, 0.5, 1.0, *[2.0] * int(2 * FORM_TIMEOUT_S))
-"""While a large job waits for process groups, its members compare their progress after each of these."""
+"""Pauses of a large job that waits for process groups to form; after each, its members compare their progress."""
 FORMING_POLL_S = 0.02
 LOOPBACK = "127.0.0.1"
 
@@ -76,8 +76,8 @@ class Carrier:
 
     Attributes:
         used: the backend of the last step.
-        is_all_to_all: set by the engine; tells of a group whether each member will send to every other one.
-        partners_in: set by the engine; the ranks of a group with which this member will exchange messages.
+        is_all_to_all: returns whether each member of a group will send to every other one; set by the engine.
+        partners_in: returns the ranks of a group with which this member will exchange messages; set by the engine.
     """
 
     def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:

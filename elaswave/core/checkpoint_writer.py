@@ -28,7 +28,8 @@ PROBLEM_MAX = 500  # characters
 SETTLING_POLL_S = 1.0
 
 OnComplete = Callable[[Outcome, float], object]
-"""Runs on the worker that has published a checkpoint; it also gets the seconds since that began to write its part."""
+"""A callback for the worker that has published a checkpoint; it gets the outcome, and the seconds since that worker
+began to write its part."""
 
 
 class Save(NamedTuple):

@@ -35,12 +35,13 @@ MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Optimizer options that select an implementation, and may differ between machines."""
 
 OWN_NAMES = ("step-", "training-", ".")
-"""Beginnings of what the job writes to its folder, where the script may save, too. Restarted workers must find it."""
+"""Name prefixes of the job's own files in its folder, where the script may save, too. Restarted workers must find
+them."""
 
 NOT_SHARED = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
 
 Content = Callable[[Path], Outcome]
-"""Writes this worker's files of the checkpoint at this path; it has that name only when it is complete."""
+"""A function that writes this worker's files of the checkpoint at a path; it has that name only when it is complete."""
 
 
 class Format(NamedTuple):
@@ -56,7 +57,7 @@ class Checkpoints(CheckpointWriter):
     Attributes:
         of_script: the checkpoints that the script's framework asks for, in its own places.
         origin: the checkpoint that the run has resumed from.
-        origin_step: its step, which its name need not tell; 0 without one.
+        origin_step: the step of that checkpoint, which its name need not tell; 0 without one.
         script_advice: how to resume, if a framework writes the checkpoints.
         stop_estimate: how long it takes to stop and save.
         keeps_only_last: checkpoints are off, but the step at which the job ends is saved.

@@ -44,7 +44,7 @@ PLACE_ARGUMENTS = frozenset(
 SECRET = frozenset({"apikey", "credentials", "key", "password", "secret", "token"})
 """Words in names of arguments whose values are never sent."""
 SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"})
-"""Files that programs read, and don't write while they train."""
+"""Suffixes of settings files, which programs read and don't write while they train; workers compare their content."""
 CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
 
 

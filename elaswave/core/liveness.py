@@ -44,7 +44,7 @@ class Liveness:
     """Reports every point that a worker reaches, and every long wait, to the agent.
 
     Attributes:
-        check_peers: called with the workers that are waited for; raises if they will never come.
+        check_peers: a function that gets the ids of the awaited workers, and raises if they will never come.
         is_last: no other member has the state.
     """
 

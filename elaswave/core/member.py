@@ -52,7 +52,8 @@ WORLD = "world"  # name of the group of all members
 QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
 COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
 Probe = Callable[[int, str, Any], None]
-"""Called with (step, point, member) at every part of a step and phase of a recovery; may inject a fault there."""
+"""A hook called with (step, point, member) at every part of a step and phase of a recovery; it may inject a fault
+there."""
 
 
 Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
@@ -76,15 +77,16 @@ class Member:
         stay: what this process keeps from its last training; None if this is its first.
         starts_as_main: this is the main worker until the training begins.
         has_had_main: a view has named a main worker that only a successor can replace.
-        lacks_main_setup: that worker is gone, no successor comes, and no member has its setup; as all have agreed.
+        lacks_main_setup: all members have agreed that the main worker is gone, no successor comes, and no member has
+            its setup.
         stays_in_job: the training has ended, and this process is still a member.
-        last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
+        last_step: the step after which the job ends: `training.steps`, unless the script leaves its loop earlier.
         has_committed_step: some member has committed a step in this job.
         has_left: this worker has left on purpose, or is not needed.
         leavers: ids of the members that leave after the last committed step.
         has_deferred_leave: this worker leaves as soon as the others have snapshots of its shard.
         has_stopped: all members have left after the same step.
-        agreed_epoch: every member has received all views up to this number.
+        agreed_epoch: the number up to which every member has received all views.
     """
 
     def __init__(

@@ -26,9 +26,9 @@ class Review(NamedTuple):
     """What all survivors know after one round of a wait.
 
     Attributes:
-        newest_epoch: the epoch of the newest view that all have received.
+        newest_epoch: the epoch of the newest view that all survivors have received.
         why_over: why the wait is in vain; empty if it goes on.
-        is_stopped: all were told to stop.
+        is_stopped: all survivors were told to stop.
     """
 
     newest_epoch: int

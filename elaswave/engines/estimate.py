@@ -109,10 +109,10 @@ class Failure:
     """Seconds that a job loses from the failure of a worker until its replacement computes.
 
     Attributes:
-        repeated_s: for batches that are computed again, at most.
-        moving_s: for the state that goes to the survivors, and to the replacement.
-        nccl_s: to abort it, and to form it twice, as far as moving the state doesn't hide that.
-        short_handed_s: in the slower steps until the replacement joins, or waiting for it.
+        repeated_s: the time for batches that are computed again, at most.
+        moving_s: the time to move the state to the survivors, and to the replacement.
+        nccl_s: the time to abort NCCL's group, and to form it twice, as far as moving the state doesn't hide that.
+        short_handed_s: the time lost in the slower steps until the replacement joins, or in waiting for it.
     """
 
     repeated_s: float
@@ -131,12 +131,12 @@ class Cost:
     """The memory, traffic and time that one way of training costs each worker.
 
     Attributes:
-        device_bytes: without activations.
-        host_bytes: for the state; processes need some for themselves.
-        received_bytes: from other workers, in each step.
+        device_bytes: device memory, without activations.
+        host_bytes: host memory for the state; the processes need some more for themselves.
+        received_bytes: bytes received from other workers in each step.
         snapshot_s: the part of a step that waits for snapshots.
-        determinism_s: the part by which deterministic attention is slower than the script's own.
-        loss_s: the total of a `failure`; None if all must start again.
+        determinism_s: the time by which deterministic attention is slower than the script's own.
+        loss_s: the total time that a `failure` costs; None if all workers must start again.
     """
 
     device_bytes: float
@@ -367,9 +367,9 @@ class ExpertTraffic:
     """Bytes that a worker receives in a step for the experts of a model.
 
     Attributes:
-        sharded: if their weights travel, like all others.
-        parallel: if the tokens travel, with expert parallelism over all workers.
-        equal_at_tokens: tokens of a batch at which both are the same.
+        sharded: the bytes if the experts' weights travel, like all other weights.
+        parallel: the bytes if the tokens travel, with expert parallelism over all workers.
+        equal_at_tokens: the number of tokens in a batch at which both are the same.
     """
 
     sharded: float

@@ -29,7 +29,7 @@ MISSING_POINTS: dict[str, tuple[str, ...]] = {
     LOOP_MODEL_NAME: (StepPart.VOTE, StepPart.STEP, StepPart.GATHER, Phase.RESUME),
     DEEPSPEED_MODEL_NAME: (StepPart.STEP, StepPart.GATHER, Phase.MIGRATE),
 }
-"""Those that an engine never reaches, by the `model.name` that it gives its config; pipelines reach all."""
+"""The points that an engine never reaches, by the `model.name` that it gives its config; pipelines reach all."""
 
 
 class Victim(StrEnum):
@@ -107,31 +107,32 @@ class Fault(Section):
     ranks: tuple[int, ...] = ()
     """Ranks of the victims."""
     stage: int | None = Field(default=None, ge=0)
-    """Workers that compute this pipeline stage."""
+    """Hit the workers that compute this pipeline stage."""
     node: int | None = Field(default=None, ge=0)
-    """Workers on this node; nodes count in order of their lowest rank."""
+    """Hit the workers on this node; nodes count in order of their lowest rank."""
     holder: int | None = Field(default=None, ge=0)
-    """Workers that hold a snapshot of this rank's optimizer state."""
+    """Hit the workers that hold a snapshot of this rank's optimizer state."""
     random: int | None = Field(default=None, ge=1)
-    """Pick this many at random of those above, or of all."""
+    """Pick this many victims at random from the workers chosen above, or from all."""
     victim: Victim = Victim.WORKER
-    """`worker`; `agent`: torchrun's agent on the worker's node; `coordinator`: the agent that leads the job."""
+    """Process to hit: `worker`; `agent`: torchrun's agent on the worker's node; `coordinator`: the agent that leads the
+    job."""
 
     # -- when --------------------------------------------------------------------------------------------------
     step: int = Field(default=1, ge=1)
-    """Step in which it happens."""
+    """Step in which the fault happens."""
     phase: str | None = None
-    """Part of a step, or phase of a recovery, at which the victim does it to itself."""
+    """Part of a step, or phase of a recovery, at which the victim causes the fault itself."""
     nth: int = Field(default=1, ge=1)
     """Act the nth time that `phase` is reached in the step (once per micro-batch), or that `after` happens."""
     micro_batch: int | None = Field(default=None, ge=0)
-    """Only in the forward or backward pass of this micro-batch."""
+    """Act only in the forward or backward pass of this micro-batch."""
     spare_by: int | None = Field(default=None, ge=1)
     """Wait until a spare can replace the victim, but not beyond this step; only without a `phase`."""
     until: int | None = Field(default=None, ge=1)
-    """Last step in which it may happen or, for `slow` and `wrong`, that it lasts."""
+    """Last step in which the fault may happen or, for `slow` and `wrong`, that it lasts."""
     newcomer: bool = False
-    """Only workers that join a running job, in their first recovery; needs the `phase` of a recovery."""
+    """Hit only workers that join a running job, in their first recovery; needs the `phase` of a recovery."""
     after: Kind | None = None
     """Wait for an event of this kind, in `step` or later."""
     delay_s: float = Field(default=0.0, ge=0)
@@ -139,18 +140,18 @@ class Fault(Section):
     every_steps: float | None = Field(default=None, gt=0)
     """Repeat at random after this many steps on average (a Poisson process)."""
     every_s: float | None = Field(default=None, gt=0)
-    """The same in seconds."""
+    """Repeat at random after this many seconds on average."""
     times: int | None = Field(default=None, ge=1)
-    """Most repetitions."""
+    """Maximum number of times that a repeated fault happens."""
     seed: int = 0
     """Seed of all random choices: victims, times, and what a kind leaves to chance."""
 
     # -- what a kind may define --------------------------------------------------------------------------------
 
     default_phase: ClassVar[StepPart | None] = None
-    """Where a victim does it to itself if the scenario has no `phase`."""
+    """The part of a step at which a victim causes the fault itself if the scenario has no `phase`."""
     has_victims: ClassVar[bool] = True
-    """False if it happens to the whole job, and not to chosen workers."""
+    """Whether the fault hits chosen workers; false if it hits the whole job."""
     hits_agents: ClassVar[bool] = False
     """Whether `victim` may be an agent."""
     ends_agents: ClassVar[bool] = False
@@ -263,7 +264,7 @@ class Fault(Section):
         """Return whether a victim acts when it reaches `point` of `step` for the `nth` time.
 
         Args:
-            newcomer: it joined a running job; until its first recovery is complete, it counts from step 1.
+            newcomer: the victim joined a running job; until its first recovery is complete, it counts from step 1.
         """
         if (self.phase or self.default_phase) != point or nth < self.nth or not self._defines("in_worker"):
             return False

@@ -31,7 +31,7 @@ class Injector:
     so that a replacement that repeats the step is spared. The run folder may bring more: see `orders`.
 
     Args:
-        path: of the scenario, if it is yet to be checked against the engine.
+        path: the scenario's file, if the scenario is yet to be checked against the engine.
     """
 
     def __init__(

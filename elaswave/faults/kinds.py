@@ -55,7 +55,7 @@ class Stop(Fault):
     what: Literal["stop"] = "stop"
     hits_agents: ClassVar[bool] = True
     for_s: float | None = Field(default=None, gt=0)
-    """Seconds until SIGCONT; there is none without it."""
+    """Seconds until SIGCONT; none is sent if not set."""
 
     @property
     def lasts_s(self) -> float | None:
@@ -130,10 +130,10 @@ class Flip(Fault):
 
     what: Literal["flip"] = "flip"
     target: Target = Target.SHARD
-    """`shard` (the worker's part of the optimizer state), `copy` (of a neighbour's part) or `weights`; the newest
-    version that is there."""
+    """Memory to corrupt: `shard` (the worker's part of the optimizer state), `copy` (of a neighbour's part) or
+    `weights`; the newest version that is there."""
     shard: int | None = Field(default=None, ge=0)
-    """`copy`: of which shard; any if not set."""
+    """`copy`: the shard whose copy is corrupted; any if not set."""
 
     def in_worker(self, worker: Worker) -> Harm | None:
         from elaswave.faults.bit_flips import flip  # needs torch
@@ -159,7 +159,7 @@ class Slowdown(Fault):
 
     what: Literal["slow"] = "slow"
     factor: float = Field(default=2.0, gt=1, le=1000)
-    """How many times as long they take."""
+    """How many times as long the passes take."""
 
     @classmethod
     def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
@@ -177,7 +177,7 @@ class Wrong(Fault):
 
     what: Literal["wrong"] = "wrong"
     operations: Operations = Operations.PRODUCTS
-    """`products` (of matrices) or `optimizer` (the new weights of a step)."""
+    """Operations that go wrong: `products` (of matrices) or `optimizer` (the new weights of a step)."""
     values: float = Field(default=0.01, gt=0, le=0.2)
     """Share of the results that are an eighth too large; their last bits decide which, so the same ones each time."""
     rate: float = Field(default=1.0, gt=0, le=1)
@@ -194,7 +194,7 @@ class Outage(Fault):
     """Base of faults that are undone after a while, or at the end of the job."""
 
     for_s: float | None = Field(default=None, gt=0)
-    """Seconds that it lasts; to the end of the job if not set."""
+    """Seconds that the fault lasts; to the end of the job if not set."""
 
     @property
     def lasts_s(self) -> float:
@@ -235,7 +235,7 @@ class Hold(Fault):
 
     what: Literal["hold"] = "hold"
     for_s: float | None = Field(default=None, gt=0)
-    """Seconds that it waits; a minute if not set. Ends early when somebody releases the worker."""
+    """Seconds that the worker waits; a minute if not set. The wait ends early when somebody releases the worker."""
 
     def in_worker(self, worker: Worker) -> Harm:
         def wait() -> None:
@@ -256,7 +256,7 @@ class Reset(Fault):
     what: Literal["reset"] = "reset"
     default_phase: ClassVar[StepPart] = StepPart.FORWARD
     peer: int | None = Field(default=None, ge=0)
-    """Rank at the other end; all if not set."""
+    """Rank at the other end of the connection; all ranks if not set."""
 
     def in_worker(self, worker: Worker) -> Harm:
         job = worker.job

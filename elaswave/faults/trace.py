@@ -29,7 +29,7 @@ class TraceReplay(Section):
     model_config = ConfigDict(defer_build=True)
 
     file: str
-    """The trace; a relative path starts at the scenario's folder."""
+    """The trace file; a relative path starts at the scenario's folder."""
     tick_s: float = Field(default=0.1, gt=0)
     """Seconds for a tick of the trace."""
     notice_s: float = Field(default=0.0, ge=0)
@@ -106,9 +106,9 @@ def best_fixed_size(
     In its favour, its own machines are always the last to be taken.
 
     Args:
-        capacity: seconds, and the number of machines during them.
+        capacity: periods, each as its seconds and its number of machines.
         checkpoint_s: size -> seconds of training between two checkpoints.
-        has_notice: it saves its step before it is stopped.
+        has_notice: the job saves its step before it is stopped.
     """
     sizes = {count for _, count in capacity} - {0}  # a size between two of these would run no more often
     jobs = (_fixed_size(capacity, size, checkpoint_s(size), restart_s, has_notice) for size in sorted(sizes))

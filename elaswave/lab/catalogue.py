@@ -41,4 +41,4 @@ PARTS: Mapping[str, Mapping[str, str]] = {
         "restart": "elaswave.lab.policies:RESTART",
     },
 }
-"""By the setting that names them: where each part is."""
+"""The import path of each part of the lab, by the setting that names it and by its name there."""

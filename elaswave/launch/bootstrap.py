@@ -19,14 +19,15 @@ EXIT_FENCED = 66  # no longer a member; a new worker may join in its place
 EXIT_ORPHAN = 67  # the parent had already exited when the worker started
 
 EXIT_DIFFERS = 68
-"""The worker does something else than the others, which go on; another one in its place would do the same."""
+"""Exit status of a worker that does something else than the others, which go on; a replacement would do the same."""
 
 EXIT_GOES_BACK = 71
-"""All workers end, to be started again and to resume from an older checkpoint: see `core/restart.py`."""
+"""Exit status with which all workers end, to be restarted from an older checkpoint: see `core/restart.py`."""
 
 PARENT_PID = "ELASWAVE_PARENT_PID"
 WORKER_PID = "ELASWAVE_WORKER_PID"
-"""The process that is the worker: the first one below an agent that uses ElasWave. Its children inherit this."""
+"""The environment variable with the worker's process id. The worker is the first process below an agent that uses
+ElasWave; its children inherit the variable."""
 WORKER_ID = "ELASWAVE_WORKER_ID"  # new for every process, also for one that takes over a rank
 SUPERVISE = "ELASWAVE_SUPERVISE"
 SUPERVISED = "ELASWAVE_SUPERVISED"

@@ -17,7 +17,7 @@ from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 COMMAND_VARIABLE = "ELASWAVE_COMMAND"  # for workers: the `Command` as JSON
 RESUME = "checkpoint.resume"
 _REPEATED_VARIABLES = ("ELASWAVE_CHECKPOINT_", "ELASWAVE_RUNS", "ELASWAVE_SPARES", "ELASWAVE_MAY_DIFFER")
-"""Beginnings of the names of those that a command repeats, as they may have been set for it alone."""
+"""Name prefixes of the environment variables that a command repeats, as they may have been set for it alone."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,7 +22,8 @@ DEFAULT_FIRST_EPHEMERAL = 32768
 PORT_CANDIDATES = 12_000
 PORT_TRIES = 100
 ELASTICITY_VARIABLE = "ELASWAVE_ELASTICITY"
-"""A JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers get both from their agent."""
+"""The environment variable with a JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers
+get both from their agent."""
 SPARES_VARIABLE = "ELASWAVE_SPARES"  # warm spares per node; wins over both
 CHECKPOINT_VARIABLE_PREFIX = (
     "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in capitals: its value, see `with_launcher_settings`
@@ -32,7 +33,8 @@ GRACE_VARIABLE = (
 )
 TRAINER_MODULE = "elaswave.train"  # the module that trains what a config says
 OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
-"""Set for a script that doesn't import elaswave, and must keep its processes: an elastic class may have refused it."""
+"""The environment variable that is set for a script that doesn't import elaswave, and must keep its processes: an
+elastic class may have refused it."""
 FALLBACK = "ELASWAVE_FALLBACK"  # 0 ends a job with an error if it can't be elastic
 UNPATCHED = "ELASWAVE_UNPATCHED"  # for the workers of a script that has failed its probation
 HAS_SET_WORKSPACE = "ELASWAVE_HAS_SET_WORKSPACE"  # the value of CUBLAS_WORKSPACE_CONFIG is not the user's
@@ -41,7 +43,8 @@ RESUME_CHECK = "ELASWAVE_RESUME_CHECK"  # 0 lets it restart without loading that
 ATOMIC_SAVE = "ELASWAVE_ATOMIC_SAVE"  # 0 leaves its `torch.save` as it is
 COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
-"""For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
+"""An environment variable for workers of a job that may have several nodes: 1 until the nodes have agreed on ranks for
+a process group, then 0."""
 FOLLOWED_VARIABLE = (
     "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
 )

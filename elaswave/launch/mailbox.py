@@ -46,7 +46,7 @@ class Mailbox:
     """The launcher's side of one process's mailbox. What was posted before `close` can still be read after it.
 
     Attributes:
-        variables: for the environment of the process that posts.
+        variables: the environment variables for the process that posts.
     """
 
     def __init__(self) -> None:

@@ -73,7 +73,8 @@ HAS_NOTICE: Mapping[str, Callable[[str, bool], bool]] = {
     "gcp": _has_gcp_notice,
     "azure": _has_azure_notice,
 }
-"""By cloud: whether the service at a URL has given notice. The flag says that it has never answered before."""
+"""By cloud, a function that returns whether the service at a URL has given notice. Its flag says that the service has
+never answered before."""
 
 
 def watch(cloud: str, url: str) -> threading.Event:

@@ -21,7 +21,8 @@ NOTE_BYTES_MAX = 256 << 20
 DIRECT_MEMBERS_MAX = 2  # these send to each other, which takes one hop in place of two
 
 Merge = Callable[[list[bytes], bool], bytes]
-"""Gets the values of consecutive members or subtrees, and whether these are the whole group."""
+"""A function that merges the values of consecutive members or subtrees; it is also told whether these are the whole
+group."""
 
 
 def exchange_notes(

@@ -314,7 +314,7 @@ class ExposedTensors:
     Attributes:
         tables: by rank, where the tensors are in that member's memory.
         copy: copies pieces of the memory of the member with a given rank.
-        meet: waits until all members have called this: then their changes so far can be read.
+        meet: waits until all members have called it: then their changes so far can be read.
     """
 
     def __init__(

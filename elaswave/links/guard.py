@@ -52,8 +52,8 @@ class Guard:
     report are known to wait. A member that hangs reports nothing and is named by its successor, so its node ends it.
 
     Attributes:
-        backstop: acts when this thread can't run.
-        last_finished: completes with the newest operation; None before the first.
+        backstop: the thread in C that acts when the guard's thread can't run.
+        last_finished: an event that completes with the newest operation; None before the first.
     """
 
     def __init__(self, group: Guarded, mesh: Mesh, predecessor: str) -> None:

@@ -11,7 +11,8 @@ from elaswave.errors import ProtocolError
 from elaswave.links.link import FRAME_BYTES_MAX, Frame, FrameKind, Link, address_of, pack
 
 Key = tuple[str, int, int, int]
-"""Peer, group, epoch, tag: messages with the same key arrive in the order in which they were sent."""
+"""The key of a message: peer, group, epoch, tag. Messages with the same key arrive in the order in which they were
+sent."""
 
 OFFER_BYTES = FRAME_BYTES_MAX
 OFFERS_MAX = 4  # limit of offered pieces that a peer has not read yet, so that it can handle other messages in between
@@ -162,8 +163,8 @@ class Inbox:
 
     Attributes:
         newest_peer_epoch: the newest epoch in which one of `members` has sent a frame.
-        num_progress_frames: how many of them have arrived, in any epoch.
-        progressing_peers: have sent one in this epoch that is not passed on yet.
+        num_progress_frames: how many progress frames have arrived, in any epoch.
+        progressing_peers: the peers that have sent a progress frame in this epoch that is not passed on yet.
     """
 
     def __init__(self) -> None:

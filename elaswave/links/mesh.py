@@ -55,7 +55,7 @@ class Mesh:
     """One process's links and groups; to be used by its main thread only.
 
     Args:
-        host_id: equal for workers that can reach each other's unix sockets.
+        host_id: an id that is equal for workers that can reach each other's unix sockets.
         transport: auto, shm or tcp; only with auto do workers read each other's memory in place.
         bind: address for links from other hosts; LaunchError if it is none of this machine.
         timeout_s: longest wait inside one operation.
@@ -64,8 +64,8 @@ class Mesh:
     Attributes:
         address: what other workers need to connect to this one; JSON-able.
         edit_count: how many times the groups have changed.
-        watcher: is notified of waits of a second or more.
-        on_wait: is called whenever a wait is about to block.
+        watcher: an object that is notified of waits of a second or more.
+        on_wait: a callback for whenever a wait is about to block.
         is_interrupted_since: tells any thread whether a failure has ended an epoch, before its view is read.
     """
 

@@ -35,7 +35,7 @@ class Summary(NamedTuple):
 
     Attributes:
         value: this member's part, as JSON.
-        merge: makes one part from consecutive ones; the result must not depend on how they are grouped.
+        merge: makes one part from consecutive parts; the result must not depend on how they are grouped.
         finish: makes what all members get from the merged parts of all; only one member may call it.
         decode: makes each member's result from what `finish` has returned.
     """

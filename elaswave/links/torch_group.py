@@ -42,7 +42,7 @@ GROUP_SETTINGS = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
-"""Read when a process group is made; groups of the script's own keep theirs."""
+"""Environment variables that torch reads when a process group is made; the script's own groups keep their settings."""
 RUNTIME_CONNECT = "NCCL_RUNTIME_CONNECT"
 NCCL_SETTINGS = {
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_TIMEOUT_S)),
@@ -156,9 +156,10 @@ class TorchGroup(NoMemoryAccess):
         partners: further members with which this one will exchange messages; each must name this one, too.
 
     Attributes:
-        state: empty while it forms, then `READY` or why it can't be used.
-        ended: set before it is aborted; from then on, results of earlier operations may be worthless.
-        failure: why it has ended although no member was lost; else empty.
+        state: the process group's state: empty while it forms, then `READY` or why it can't be used.
+        ended: an event that is set before the group is aborted; from then on, results of earlier operations may be
+            worthless.
+        failure: why the group has ended although no member was lost; else empty.
     """
 
     READY = "ready"

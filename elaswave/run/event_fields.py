@@ -98,13 +98,13 @@ class Node(Event):
 
     node_id: str
     pid: int | None
-    """Of the agent."""
+    """Process id of the agent."""
     address: Sequence[Any]
     """Host and port of its listener."""
     started_ticks: int
-    """As in `joined`."""
+    """Start time of the agent's process, as in `joined`."""
     listeners: Sequence[int]
-    """As in `joined`."""
+    """Inodes of the agent's listening sockets."""
     host: str | None = None
     """Id of the machine on which the process runs."""
 
@@ -118,7 +118,7 @@ class Ended(Event):
     missed_faults: Sequence[str] | None = None
     """A sentence for each fault of the scenario that never happened; the run has failed then."""
     trace: Mapping[str, float] | None = None
-    """In the last run on a spot trace, the results of all runs; `fixed_`: of a fixed-size job."""
+    """Results of all runs on a spot trace, in the last of them; keys with `fixed_` describe a fixed-size job."""
 
 
 @event(Kind.JOINED)
@@ -152,7 +152,7 @@ class Stopped(Event):
 
     step: int
     message: str
-    """Says how to resume."""
+    """Text that says how to resume."""
 
 
 @event(Kind.VIEW)
@@ -161,10 +161,10 @@ class ViewChange(Event):
 
     epoch: int
     members: Sequence[tuple[int, str, int]]
-    """Rank, worker and process id of each."""
+    """Rank, worker id and process id of each member."""
     reason: str
     paused: bool
-    """There are too few workers to run."""
+    """Whether the job has too few workers to run."""
     node_id: str
     """The primary's node."""
     term: int
@@ -208,9 +208,9 @@ class Ballot(Event):
     step: int
     epoch: int
     losses: Sequence[int]
-    """Micro-batches whose loss it has computed."""
+    """Micro-batches whose loss the worker has computed."""
     gradients: Sequence[tuple[int, int, int]]
-    """Micro-batch, first layer, and last layer plus one."""
+    """The gradients that it has computed, each as micro-batch, first layer, and last layer plus one."""
     of: int | None = None
     """Number of micro-batches of the step, if there are fewer than usual."""
 
@@ -224,7 +224,7 @@ class Commit(ByWorker):
     voted: int
     """Number of the view whose workers voted for the step."""
     loss: float | None
-    """Mean over the step."""
+    """Mean loss of the step."""
     norm: float | None = None
     """Norm of the gradient, before clipping."""
     digest: str | None
@@ -232,9 +232,9 @@ class Commit(ByWorker):
     tokens: int = 0
     """Number of targets in the whole step's loss."""
     micro_batches: Sequence[int]
-    """Those whose loss this worker has computed."""
+    """Micro-batches whose loss this worker has computed."""
     of: int | None = None
-    """As in `ballot`."""
+    """Number of micro-batches of the step, if there are fewer than usual."""
     step_s: Annotated[float | None, Column("median step", duration)]
     """Duration of the step."""
     counted: int | None = None
@@ -244,10 +244,10 @@ class Commit(ByWorker):
     copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
     """Bytes sent to neighbours for snapshots since the previous step."""
     snapshot_s: Annotated[float | None, Column("wait for snapshots", duration)] = None
-    """Of a sharded model: from the end of the script's step until the next one could begin. On a GPU that
+    """Seconds from the end of the script's step until the next one could begin, with a sharded model. On a GPU that
     includes the kernels that were still queued."""
     snapshot_bytes: Annotated[int | None, Column("snapshot memory", size, max)] = None
-    """Of a sharded model: host memory of this worker's buffers for snapshots."""
+    """Host memory of this worker's snapshot buffers, with a sharded model."""
     last: int | None = None
     """Number of the last step, if it differs from that in `run`."""
     loop: int | None = None
@@ -262,9 +262,9 @@ class Commit(ByWorker):
     energy_j: float | None = None
     """Modelled energy of the step on this worker."""
     energy_nominal_j: float | None = None
-    """The same at the device's nominal clock."""
+    """Modelled energy of the step at the device's nominal clock."""
     device: str = ""
-    """Such as `cuda:3`; absent if the worker computes on the CPU."""
+    """The worker's device, such as `cuda:3`; absent if it computes on the CPU."""
     device_bytes: int = 0
     """Peak memory of the worker on the device."""
     device_total: int = 0
@@ -313,7 +313,7 @@ COLUMNS: dict[str, Column] = {
     for part in getattr(hint, "__metadata__", ())
     if isinstance(part, Column)
 }
-"""By field what the report shows of `step_committed` for each worker."""
+"""The report's columns for each worker, by the field of `step_committed` that they show."""
 
 
 @event(Kind.RECOVERY)
@@ -329,9 +329,9 @@ class Recovered(ByWorker):
     lowest_rank: int
     """The lowest rank of the view."""
     workers: int | None = None
-    """Number of its workers."""
+    """Number of workers in the view."""
     last: int | None = None
-    """As in `step_committed`."""
+    """Number of the last step, as in `step_committed`."""
     cause: str
     phases_s: Mapping[str, float]
     """Seconds by phase."""
@@ -352,7 +352,7 @@ class Recovered(ByWorker):
     micro_batches: int | None = None
     """Number of micro-batches per step of which this worker computes a part."""
     memory: int
-    """As in `joined`: a survivor keeps it."""
+    """Inode of the worker's shared memory, as in `joined`; a survivor keeps it."""
     keeps: Sequence[int] = ()
     """Ranks whose snapshots this worker holds."""
 
@@ -389,13 +389,13 @@ class FaultInjected(Event):
     """A fault is about to be injected."""
 
     what: str
-    """As in a scenario; `heal` ends the fault described in `more`."""
+    """Kind of the fault, as in a scenario; `heal` ends the fault described in `more`."""
     target_rank: int | None
     target_pid: int | None
     step: int | None
     phase: str | None = None
     name: str | None = None
-    """Unique in the run."""
+    """Name of the fault, unique in the run."""
     more: dict[str, Any] | None = None
     """Further settings of the fault in its scenario."""
     where: str | None = None
@@ -428,9 +428,9 @@ class Costs(Event):
     step: int
     epoch: int
     layers: Sequence[Sequence[float | None]]
-    """Seconds per unit of work: forward, backward for inputs, backward for weights; null if unknown."""
+    """Each layer's seconds per unit of work: forward, backward for inputs, backward for weights; null if unknown."""
     message: float | None
-    """The same for a message between two stages."""
+    """Seconds per unit of work for a message between two stages; null if unknown."""
 
 
 @event(Kind.SLOW)
@@ -441,7 +441,7 @@ class Slow(Event):
     epoch: int
     target_rank: int
     factor: float
-    """Its time relative to that of its peers."""
+    """The worker's compute time relative to that of its peers."""
     slow: bool
     message: str
     micro_batches: Sequence[int] | None = None
@@ -479,9 +479,9 @@ class Server(Event):
 
     step: int
     what: str
-    """`lost`, `back` or `awaited`."""
+    """What has happened: `lost`, `back` or `awaited`."""
     url: str
-    """Empty if all are awaited."""
+    """URL of the server; empty if all servers are awaited."""
     message: str
 
 
@@ -491,19 +491,19 @@ class Wrong(Event):
 
     step: int
     what: str
-    """`gradients`, `weights`, `sums`, or `burn-in`: the round that a worker computes before it joins."""
+    """What differed: `gradients`, `weights`, `sums`, or `burn-in`: the round that a worker computes before it joins."""
     cause: str
-    """`processor`, `new worker`: the worker leaves. `once`: the step is recomputed. `undecided`: the job ends.
-    `script`, `kernel`, `machine`: the checks stop."""
+    """The cause found. `processor`, `new worker`: the worker leaves. `once`: the step is recomputed. `undecided`: the
+    job ends. `script`, `kernel`, `machine`: the checks stop."""
     target_rank: int
-    """Of the deviating worker, like the next three fields."""
+    """Rank of the deviating worker, which the next three fields describe, too."""
     target_worker_id: str
     host: str
     device: str
     batch: int | None = None
     parameter: str | None = None
     operation: str | None = None
-    """Of torch, where the difference begins."""
+    """The torch operation at which the difference begins."""
     message: str
 
 
@@ -512,9 +512,9 @@ class WentBack(Event):
     """A rollback: all workers restart from a checkpoint, and repeat steps. Their earlier commits are void."""
 
     step: int
-    """The last committed one."""
+    """The last committed step."""
     to: int
-    """The step of the checkpoint from which they resume; 0 for the script's start."""
+    """The step of the checkpoint from which the workers resume; 0 for the script's start."""
     epoch: int
     """Number of the last view of the workers that end."""
     message: str
@@ -538,7 +538,7 @@ class Rest(Event):
     """Crash-loop backoff: a new worker has to wait, as its predecessors failed soon after they joined."""
 
     worker_id: str
-    """Of the new worker."""
+    """Id of the new worker."""
     node_id: str
     rest_s: float
     message: str
@@ -549,7 +549,7 @@ class Death(Event):
     """A node has detected the death of a worker."""
 
     worker_id: str
-    """Of the dead worker, like the next two fields."""
+    """Id of the dead worker, which the next two fields describe, too."""
     rank: int | None
     pid: int | None
     evidence: str
@@ -569,10 +569,10 @@ class Spare(Event):
     """A spare is ready, or was activated."""
 
     worker_id: str
-    """Of the spare, like the next field."""
+    """Id of the spare, whose process id is the next field."""
     pid: int | None
     what: str
-    """`ready` or `activated`."""
+    """What has happened: `ready` or `activated`."""
     local_rank: int | None = None
     """The local rank that it takes over; null while it is only ready."""
 
@@ -582,10 +582,10 @@ class Waiting(Event):
     """The survivors begin to wait for replacements, or have waited. One records the beginning, and each the end."""
 
     step: int
-    """The last committed one."""
+    """The last committed step."""
     message: str
     waited_s: float | None = None
-    """Null at the beginning of a wait."""
+    """Seconds waited; null at the beginning of a wait."""
 
 
 @event(Kind.REPLAYED)
@@ -604,7 +604,7 @@ class Variables(Event):
     restored: Sequence[str]
     """Paths of the values that differed, and are now the same."""
     different: Sequence[str]
-    """Paths of those that still differ."""
+    """Paths of the values that still differ."""
 
 
 @event(Kind.METRICS)
@@ -623,7 +623,7 @@ class HeldOut(Event):
     name: str
     """Name of the set: the file or the source of its task."""
     loss: float | None
-    """Mean over all targets; null if it is not finite."""
+    """Mean loss over all targets; null if it is not finite."""
     accuracy: float | None = None
     """Share of the targets that got the highest score, from 0 to 1; absent unless the model scores classes."""
     samples: int
@@ -649,11 +649,11 @@ class Error(Event):
     ended: bool | None = None
     """The node has left the job with this error."""
     is_warning: bool | None = None
-    """Nothing has failed."""
+    """The event is only a warning: nothing has failed."""
     reason: str | None = None
-    """`unsaved` for a checkpoint that was not written."""
+    """Kind of the error: `unsaved` for a checkpoint that was not written."""
     damaged: str | None = None
-    """`own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""
+    """The corrupted state: `own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""
     shard: int | None = None
     unit: int | None = None
     step: int | None = None

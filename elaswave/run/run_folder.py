@@ -32,7 +32,8 @@ RUNS = "runs"  # default parent of all run folders
 STAMP = "%Y%m%d-%H%M%S"
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
 LATER_TRAINING = "-training-"
-"""Ends the names of the run folders of a script's later trainings, with their numbers; they lie beside the first."""
+"""The suffix, before the number, in the names of the run folders of a script's later trainings; they lie beside the
+first."""
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"

@@ -23,9 +23,9 @@ class ScriptStarted(Event):
     script: str
     node_id: str
     members: Sequence[tuple[int, int, int]]
-    """Rank, process id and `started_ticks` of each."""
+    """Rank, process id and `started_ticks` of each process."""
     cause: str
-    """Of the restart; empty at the first start."""
+    """Cause of the restart; empty at the first start."""
 
 
 @event(Kind.SCRIPT_RESUMED)
@@ -34,9 +34,10 @@ class ScriptResumed(Event):
 
     start: int
     step: int
-    """After which it continues."""
+    """The step after which the script continues."""
     lost_steps: int | None
-    """Null if it is not known whether it has resumed; the count of steps then continues."""
+    """Number of steps lost in the restart; null if it is unknown whether the script has resumed, and the count of steps
+    then continues."""
     message: str
 
 
@@ -58,8 +59,8 @@ class ScriptStopped(Event):
 
     start: int
     end: str
-    """`restart`, `finished`, `failed` or `signal`."""
+    """Why the processes end: `restart`, `finished`, `failed` or `signal`."""
     failed_t: float | None = None
     """When a process of this node failed."""
     error: str = ""
-    """That ends the job."""
+    """The error that ends the job."""

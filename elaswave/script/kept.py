@@ -24,7 +24,7 @@ LOOSE = "loose"
 TRAINED = "trained"
 GROUPS = "groups"
 BUFFERS = "buffers"
-"""What a training changes of kept objects, and their own states leave out.
+"""Kinds of state that a training changes in kept objects, and that their own states leave out.
 
 These are parameters that only an optimizer knows, frozen parameters, the groups of optimizers, and buffers that aren't
 saved. A script sets most of this up before it trains, perhaps in another way when it resumes. So only what has changed

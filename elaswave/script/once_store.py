@@ -102,7 +102,7 @@ class OnceStore:
         It is a new copy in both cases: the first computation must not get other strides or types than later ones.
 
         Args:
-            step: the present one.
+            step: the present step.
             saved: a folder that `save` has written, where the result may be.
         """
         self._unwritten = {key: data for key, data in self._unwritten.items() if not key[0].is_over(step)}

@@ -25,9 +25,9 @@ from elaswave.links.group import Group
 from elaswave.links.spans import Spans
 
 GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
-"""Has the arguments of `Group.all_gather`."""
+"""A function that gathers bytes from all members, with the arguments of `Group.all_gather`."""
 ReplaceAll = Callable[[list[Any]], Iterable[Any]]
-"""Returns one result for each of some values."""
+"""A function that takes a list of values, and returns one result for each."""
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size

@@ -166,8 +166,8 @@ class Weighing:
     """The layout and weights that `weigh` needs for some tensors. It has no addresses, so it can serve in every step.
 
     Attributes:
-        dtype: as which their memory is read.
-        is_widened: it is bfloat16, and counts as float32.
+        dtype: the type as which the tensors' memory is read.
+        is_widened: the tensors are bfloat16, and count as float32.
         spans: for each tensor the first element that counts, their number, and the position of the first.
         table: the weight of each word in a block; only the first ones are used if a word holds several elements.
         blocks: for each tensor the weights of its blocks, beginning with that of the first position.

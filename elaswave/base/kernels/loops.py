@@ -220,8 +220,8 @@ def adamw(
     Args:
         before: weights, first and second moment, and gradient, all float32; the gradient may also be fixed-point sums.
             All, with the outputs, may be on another device.
-        after: the same as outputs; each is the same tensor as its input, or shares no memory with any other. Without
-            the last one, the scaled gradient isn't stored.
+        after: the outputs, in the order of `before`; each is the same tensor as its input, or shares no memory with any
+            other. Without the last one, the scaled gradient isn't stored.
         stretches: (s, 2) int64: begin and end of the elements to update; they must not overlap.
     """
     factors = (scale, decay, first_weight, second_decay, second_weight, root, eps, rate)

@@ -109,7 +109,8 @@ WorkerLocation = tuple[str, int, int]  # host, index of the node, local rank
 FREE_LOSSES = 3  # this many early losses in a row have no consequences
 BACK_OFF_MIN_S = 2.0
 BACK_OFF_MAX_S = 60.0
-"""The back-off after the next one, which doubles with each further loss, and its limit."""
+"""The back-off after the first early failure beyond `FREE_LOSSES`, which doubles with each further one, and its
+limit."""
 
 
 def _location_of(node: NodeState, worker: WorkerRecord) -> WorkerLocation:

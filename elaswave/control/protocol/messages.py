@@ -121,7 +121,7 @@ ERRORS: dict[Turn, type[ElasWaveError]] = {
     Turn.ENDED: LaunchError,
     Turn.FENCED: Fenced,
 }
-"""With which error those who are turned away end."""
+"""The error with which a worker or node ends when it is turned away, by the kind of refusal."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,7 +14,7 @@ VARIABLE = "ELASWAVE_SECRET"
 FILE_VARIABLE = "ELASWAVE_SECRET_FILE"
 BYTES_MIN = 16
 NO_FILE = "this user can't have a file with a secret"
-"""Begins the one `secret_problem` that a job on one machine doesn't have."""
+"""The start of the one `secret_problem` that doesn't affect a job on a single machine."""
 REMEDY = "run: chmod 600 {path} (a Secret of Kubernetes: defaultMode 0440, and fsGroup for the pod)"
 
 

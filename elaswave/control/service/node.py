@@ -38,7 +38,8 @@ from elaswave.run.events import Recorder
 TICKS_PER_HEARTBEAT = 4
 STOP_TIMEOUT_S = 5.0
 INDEX_MARGIN_S = 5.0
-"""Added to the timeout, so that the search for the primary ends first: its error says more than a timeout."""
+"""Seconds added to the wait for the node's index, so that the search for the primary ends first: its error says more
+than a timeout."""
 COMMANDS_MAX = 1024
 
 T = TypeVar("T")

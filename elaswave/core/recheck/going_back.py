@@ -52,8 +52,9 @@ class GoingBack:
 
     Attributes:
         expelled_in: the step in which a faulty worker was found before this process started; 0 for none.
-        search: while steps are repeated.
-        digests: the old ones stay until the search is over, as it may roll back further.
+        search: the search for corrupted steps while steps are repeated; None otherwise.
+        digests: the digest of the weights after each step. The old ones stay until the search is over, as it may roll
+            back further.
     """
 
     def __init__(self, member: Member) -> None:

@@ -62,7 +62,7 @@ class Docket:
     """The state of the checks, the same on all members.
 
     Attributes:
-        forced_steps: are checked whatever is drawn.
+        forced_steps: the steps that are checked whatever is drawn.
         newcomers: by the id of a new worker, the step in which it is checked whatever is drawn.
         inquiry: the number of the batch of the current pass on which workers disagree.
         expelled_in: the step in which the last faulty worker was found; 0 if none was.
@@ -106,12 +106,13 @@ class Ruling:
     """The consequences of a verdict, the same on all workers.
 
     Attributes:
-        epoch: the number of the view in which it was prepared.
+        epoch: the number of the view in which the ruling was prepared.
         docket: the state of the checks from then on.
         speaker: the id of the worker that tells the user.
-        message: about the finding; `ends_job`: as an error.
-        search: for corrupted steps, if there may be any; `first_wrong`: the one that it has found.
-        checkpoint: to roll back to; empty if the search ends here.
+        message: the text about the finding; with `ends_job`, it is an error.
+        search: the search for corrupted steps, if there may be any; `first_wrong`: the first such step that it has
+            found.
+        checkpoint: the checkpoint to roll back to; empty if the search ends here.
     """
 
     epoch: int

@@ -17,9 +17,9 @@ class Search:
 
     Attributes:
         joined: the last step without any result of the faulty worker.
-        last: the last step that was committed before it was found.
+        last: the last step that was committed before that worker was found.
         origin: the step of the checkpoint rolled back to, 0 for the script's start; `last` before the first rollback.
-        has_other_start: the script was restarted for that, and its initial state differed.
+        has_other_start: the script was restarted for the search, and its initial state differed.
     """
 
     joined: int

@@ -45,11 +45,11 @@ class Testimony:
 
     Attributes:
         needs_proof: a wrong result may have other causes here, as on the main worker, where scripts do more.
-        seniority: equal for workers that have joined together, and higher for later ones.
-        is_new: it has just joined.
+        seniority: a number that is equal for workers that have joined together, and higher for later ones.
+        is_new: the worker has just joined.
         machine: all that changes results without any fault, such as the kind of processor.
         earlier: digests of its gradients in the check that has led to the inquiry; none if it had no part in that.
-        repeated: those in the inquiry.
+        repeated: digests of its gradients in the inquiry.
     """
 
     worker_id: str

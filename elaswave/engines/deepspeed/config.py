@@ -15,7 +15,8 @@ WITHOUT_EFFECT = {
     *("gradient_predivide_factor", "prescale_gradients", "sparse_gradients", "timers"),
     *("comet", "csv_monitor", "tensorboard", "wandb"),
 }
-"""Gradients are summed exactly, whatever their order and type; DeepSpeed's own checkpointing API is opt-in by code."""
+"""Config keys that change no result: gradients are summed exactly, whatever their order and type, and DeepSpeed's own
+checkpointing API is opt-in by code."""
 ZERO_WITHOUT_EFFECT = {
     *("allgather_bucket_size", "allgather_partitions", "allgather_sequential", "contiguous_gradients", "overlap_comm"),
     *("reduce_bucket_size", "reduce_scatter", "round_robin_gradients", "use_multi_rank_bucket_allreduce"),
@@ -26,7 +27,7 @@ ZERO_WITHOUT_EFFECT = {
     *("mics_hierarchical_params_gather", "override_module_apply", "parameter_alignment"),
     "use_all_reduce_for_fetch_params",
 }
-"""Within `zero_optimization`; DeepSpeed also takes some of them with "stage3_" in front."""
+"""Keys of `zero_optimization` that change no result; DeepSpeed also takes some of them with "stage3_" in front."""
 GATHERS_WEIGHTS = [
     f"{prefix}gather_{bits}_weights_on_model_save" for prefix in ("stage3_", "") for bits in ("16bit", "fp16")
 ]
@@ -44,10 +45,10 @@ class ZeroConfig:
 
     Attributes:
         given: the config as it was written.
-        shard_size: workers that share one copy of the state; 0 for all.
+        shard_size: the number of workers that share one copy of the state; 0 for all.
         offloads: the keys of `zero_optimization` that move something to the host.
-        checks_bf16_overflow: `bf16.check_grad_overflow`.
-        optimizer: the section, which may have "auto" values; `scheduler` likewise.
+        checks_bf16_overflow: the value of `bf16.check_grad_overflow`.
+        optimizer: the config's `optimizer` section, which may have "auto" values; `scheduler` likewise.
         without_effect: keys that only tune the speed or the output of DeepSpeed.
     """
 

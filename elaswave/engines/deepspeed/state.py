@@ -171,9 +171,10 @@ class KeptLayout:
     """The last two versions of this member's part of the state in one layout, and copies of others' parts.
 
     Attributes:
-        epoch: of the view that the layout was made for.
+        epoch: the number of the view that the layout was made for.
         scalars: by version, the state that is not per element, as JSON values; equal on all members.
-        digests: by version, of the whole state; missing if a loss came before all members had sent their part.
+        digests: by version, the digest of the whole state; missing if a failure came before all members had sent their
+            part.
     """
 
     layout: Layout
@@ -201,9 +202,9 @@ class NewestState:
     """The newest state that the members have together.
 
     Attributes:
-        epoch: of the layout that has this version.
+        epoch: the epoch of the layout that has this version.
         holders: per shard of that layout, the workers that have it; owners first.
-        digest: of the whole state; None when no member knows it.
+        digest: the digest of the whole state; None when no member knows it.
     """
 
     version: int

@@ -81,7 +81,8 @@ class EngineSpeeds(Speeds):
 
 
 Build = Callable[[dict[str, Any]], Any]
-"""DeepSpeed's config for the current number of ranks -> the engine, the first result of `deepspeed.initialize`."""
+"""A function from DeepSpeed's config for the current number of ranks to the engine, the first result of
+`deepspeed.initialize`."""
 
 
 class Training(Engine):

@@ -66,12 +66,13 @@ class OpenStep:
     """Progress of the step after the last committed one.
 
     Attributes:
-        micro_batches: ids of which this worker computes some part now: its share of the step, or of what is left.
-        computed_passes: what is known to have been computed of the step, kept or lost.
+        micro_batches: ids of the micro-batches of which this worker computes some part now: its share of the step, or
+            of what is left.
+        computed_passes: the passes of the step that are known to have been computed, whether kept or lost.
         is_resumed: this worker keeps its gradient sums of an earlier attempt.
-        sends_through_host: activations of the last attempt went from device to device over the links.
-        scales: of the gradient sums. They are those of the last committed step, unless the step is computed again
-            because some gradient did not fit.
+        sends_through_host: activations of the last attempt went from device to device over the built-in transport.
+        scales: the scales of the gradient sums. They are those of the last committed step, unless the step is computed
+            again because some gradient did not fit.
     """
 
     def __init__(self, clock: Clock) -> None:

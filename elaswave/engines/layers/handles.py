@@ -415,7 +415,7 @@ class Attempt:
     That block ends in a commit, or in a recovery after which `job.attempts()` yields the step again.
 
     Attributes:
-        step: its number, from 1.
+        step: the number of the step, from 1.
         micro_batches: ids of the micro-batches of which this worker computes some part.
     """
 

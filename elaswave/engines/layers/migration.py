@@ -82,10 +82,10 @@ class Migration:
 
     Args:
         shards: this worker's part of the new layout, to be filled.
-        scalars: of the transferred version.
-        shard_remap: fills the own shard; None when it is filled already.
-        sums_remap: brings gradient sums from members that have computed layers which they don't hold any more.
-        sums_target: where these sums are added up.
+        scalars: the state of the transferred version that is not per element.
+        shard_remap: the transfer that fills this worker's shard; None when it is filled already.
+        sums_remap: the transfer of gradient sums from members that have computed layers which they don't hold any more.
+        sums_target: the tensor in which these sums are added up.
         kept_copies: snapshots that their holders have already.
 
     Attributes:

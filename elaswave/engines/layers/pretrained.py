@@ -33,7 +33,7 @@ from elaswave.errors import ConfigError
 from elaswave.launch.worker.arrival import starts_as_main
 
 PADDING = {"input_ids": 0, "attention_mask": 0, "position_ids": 0, "labels": IGNORED_LABEL}
-"""The keys of a batch, and what fills shorter samples."""
+"""The keys that a batch may have, each with the value that pads shorter samples."""
 PROBE_TOKENS = 8
 PROBE_TOLERANCE = 1e-4
 

@@ -59,7 +59,7 @@ class LayersRechecks:
     """Checks a job of layers for wrong results, by computing micro-batches again and comparing sums and snapshots.
 
     Attributes:
-        num_compared: micro-batches that were compared before the present step.
+        num_compared: the number of micro-batches that were compared before the present step.
     """
 
     def __init__(self, engine: "LayersEngine") -> None:

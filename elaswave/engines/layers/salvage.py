@@ -17,8 +17,8 @@ class ComputedWork:
     """The work that one member has done on the step after its last committed one.
 
     Attributes:
-        gradient_spans: by micro-batch, the ranges of layers whose gradients are in its sums.
-        computed_passes: what it, and lost members, have computed of the step, kept or lost.
+        gradient_spans: by micro-batch, the ranges of layers whose gradients are in the member's sums.
+        computed_passes: the passes of the step that this member and failed members have computed, whether kept or lost.
     """
 
     step: int

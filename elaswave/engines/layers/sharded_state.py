@@ -48,8 +48,8 @@ def digest_before_and_after(
     This works on any device, with a single synchronisation.
 
     Args:
-        bounds: of all units.
-        dtype: of the weights used in computation.
+        bounds: the element ranges of all units.
+        dtype: the dtype of the weights used in computation.
     """
     digests = Digests(read)
     starts = [start for start, _ in bounds]
@@ -86,7 +86,7 @@ class LocalShards:
     """A worker's own shard, and its snapshots (`copies`) of other shards, in one layout.
 
     Attributes:
-        index: of the own shard.
+        index: the index of the worker's own shard.
         mode: how the copies follow their owners.
         owners: the worker id of each shard's owner.
         is_proved: every member has proved that its part of this layout has arrived; before that, recovery can't use it.

@@ -124,7 +124,7 @@ class Survey:
 
     Attributes:
         layouts: by number of a layout that some member holds, its buckets.
-        state_digests: by version, of the whole state.
+        state_digests: by version, the digest of the whole state.
         scalars: by version, the state that is not per element.
         damaged: shards that members have found damaged and left out, in words.
         is_intact: all members have the last step completely, with all copies, and have computed nothing of the next.

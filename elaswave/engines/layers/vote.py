@@ -44,10 +44,12 @@ class Vote:
         correction: factor from a sum divided by the nominal number to a mean over all targets that count: exactly 1 if
             the numbers are equal, and 0 when no target counts.
         limbs: fixed-point sum of the squares of the whole gradient, as it was summed.
-        digests: of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved complete.
-        damaged_weights, damaged_copies: units of the weights used in the step, and copies of shards, of all members.
+        digests: the digest of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved
+            complete.
+        damaged_weights, damaged_copies: how many units of the weights used in the step, and how many copies of shards,
+            are damaged on all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
-        renormalized_rows: of embeddings with `max_norm`, see `encode_renormalized_rows`.
+        renormalized_rows: the rows that embeddings with `max_norm` have renormalised, see `encode_renormalized_rows`.
         expert_loads: tokens per expert, of all routers with a bias that is updated.
     """
 
@@ -85,7 +87,7 @@ class CommitReport(NamedTuple):
     """A member's report after it has computed its new shard; the reports of all members commit the step.
 
     Attributes:
-        was_damaged: its shard was damaged before the step, so it has discarded the new one.
+        was_damaged: the member's shard was damaged before the step, so it has discarded the new one.
     """
 
     is_writing: bool
@@ -98,9 +100,10 @@ class Ballot:
     """One worker's part of the vote; the attributes that `Vote` has, too, are described there.
 
     Attributes:
-        losses, counts: of the micro-batches whose last layer this worker has computed.
+        losses, counts: the loss and the target count of each micro-batch whose last layer this worker has computed.
         gradient_spans: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
-        digests: of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits matter.
+        digests: the digest of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits
+            matter.
     """
 
     losses: Mapping[int, float]

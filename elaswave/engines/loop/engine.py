@@ -23,7 +23,8 @@ from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
 
 STANDBY_SHARE = 0.2
-"""Of a step, the longest wait for a standby's view. It then replays during that step, and may compute in the next."""
+"""The longest wait for a standby's view, as a share of a step's time. The standby then replays during that step, and
+may compute in the next."""
 
 
 class ReplicatedEngine(LoopEngine):

@@ -39,9 +39,9 @@ class PendingStep(NamedTuple):
     """A step whose code has run, but that doesn't count until its snapshot has arrived.
 
     Attributes:
-        undo: of the script's variables at its start.
-        num_lines: of the journal before it.
-        events: write its events.
+        undo: the snapshot of the script's variables at the step's start.
+        num_lines: the number of lines in the journal before the step.
+        events: functions that write the step's events.
     """
 
     number: int

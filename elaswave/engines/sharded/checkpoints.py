@@ -118,8 +118,8 @@ class RowSaver(checkpoints.StateSaver):
 
     Args:
         snapshot: returns the state after the last step.
-        stored: returns what a checkpoint has besides.
-        digest: returns that of all weights, if known.
+        stored: returns what a checkpoint holds besides that state.
+        digest: returns the digest of all weights, if known.
         script_grid: returns the grid that the script has asked for.
         served: returns what this worker writes while a model-parallel group is incomplete; otherwise None.
     """

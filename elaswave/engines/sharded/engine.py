@@ -67,10 +67,11 @@ class ShardedEngine(LoopEngine):
 
     Attributes:
         grid: how the members share the model now; `script_grid`: as the script has sharded it.
-        has_begun: the first loop has begun, so there are others.
-        wants_only_shapes: see `for_shapes`.
+        has_begun: the first loop has begun, so there are other workers.
+        wants_only_shapes: collectives only need to return the right shapes; see `for_shapes`.
         syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
-        save_together: in place of `Job.on_stop` and the job's own checkpoint; all workers call it at a stop.
+        save_together: a function that saves in place of `Job.on_stop` and the job's own checkpoint; all workers call it
+            at a stop.
         posted: by axes, the last sends and receives that a batch has begun.
         has_lost_member: a member was lost, and what the script computes now is worthless.
     """

@@ -113,8 +113,8 @@ class FrozenShard:
     """A worker's shard of a frozen parameter, in a snapshot.
 
     Attributes:
-        own_digest: of the shard.
-        whole_digest: of the parameter.
+        own_digest: the digest of the shard.
+        whole_digest: the digest of the whole parameter.
     """
 
     leaf: ShardedLeaf

@@ -71,7 +71,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     Blocks whose parameters are all among these then need no other worker.
 
     Args:
-        main_modifies: all keep what the main worker changes; otherwise changes are dropped.
+        main_modifies: all workers keep what the main worker changes; otherwise changes are dropped.
     """
     GATHERED_PARAMETERS.check()
     if main_modifies and engine.loop.status.is_computing:

@@ -29,12 +29,13 @@ class Grid:
     In order of rank, partners are next to each other, and the shards of one replica come before the next replica.
 
     Attributes:
-        replicas: workers that have the same part of the state.
-        shards: model-parallel groups in a replica.
-        partners: workers of such a group, which compute each layer together.
-        context: pieces into which a group cuts the sequences of a batch.
-        experts: neighbours among which the experts of a layer are divided.
-        batches: different ones that a group computes at once, as its experts span more workers than a batch does.
+        replicas: the number of workers that have the same part of the state.
+        shards: the number of model-parallel groups in a replica.
+        partners: the number of workers in such a group, which compute each layer together.
+        context: the number of pieces into which a group cuts the sequences of a batch.
+        experts: the number of neighbours among which the experts of a layer are divided.
+        batches: the number of different batches that a group computes at once, as its experts span more workers than a
+            batch does.
     """
 
     replicas: int = 1

@@ -61,7 +61,7 @@ class Headroom:
     """Estimates from the peak memory of past steps whether the present members' shards fit on their devices.
 
     Attributes:
-        fit: of the present members' shards, on the fullest device.
+        fit: how well the present members' shards fit on the fullest device.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:

@@ -80,7 +80,7 @@ class ShardMemory:
     """Gives the memory of shards that nobody uses any more to new ones: new pages take many times as long as a copy.
 
     Args:
-        device: returns the one for which the memory is pinned.
+        device: returns the device for which the memory is pinned.
     """
 
     def __init__(self, device: Callable[[], torch.device]) -> None:

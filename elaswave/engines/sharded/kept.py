@@ -51,7 +51,7 @@ class RoundAssignment(BatchAssignment):
 
     Attributes:
         adds_gradients: the gradients of the present batch count.
-        is_recheck: those of no worker do in this round.
+        is_recheck: this round is a recheck, so no worker's gradients count.
         is_padding: the pass has no batch for this worker, but its experts must serve the others of its group.
     """
 

@@ -36,7 +36,7 @@ class Master:
     Its shard is a view of that weight, unless it has another dtype or device.
 
     Attributes:
-        is_stale: the master has changed, and the whole weight lacks the rows of the other workers.
+        is_stale: the master has changed, and the unsharded weight lacks the shards of the other workers.
     """
 
     def __init__(self, whole: nn.Parameter, mesh_info: Any, device: torch.device, *, bf16: bool, offload: bool) -> None:

@@ -17,10 +17,13 @@ class ModelSize:
     """The sizes of the whole model; with tensor parallelism, of one partner's part.
 
     Attributes:
-        state_bytes: trained weights and their optimizers' state.
-        frozen_bytes: the other weights; `copied_frozen_bytes`: those that need snapshots, as no file has them.
-        trained_elements: those that have gradients; `block_elements`: the most that are reduced together.
-        whole_bytes: weights that each device has whole, as with ZeRO-2; of `viewed_bytes` the shards are views.
+        state_bytes: the size of the trained weights and their optimizers' state.
+        frozen_bytes: the size of the other weights; `copied_frozen_bytes`: the part that needs snapshots, as no file
+            has it.
+        trained_elements: the number of elements that have gradients; `block_elements`: the most that are reduced
+            together.
+        whole_bytes: the size of the weights that each device has unsharded, as with ZeRO-2; `viewed_bytes`: the size of
+            the weights whose shards are views of these.
         is_offloaded: weights and state lie on the host.
     """
 

@@ -57,7 +57,7 @@ class MixedGradients:
     The engine calls the methods that have the names of its own.
 
     Attributes:
-        tell_factor: gets that of a batch's losses, before each backward pass.
+        tell_factor: a callback that gets the factor of a batch's losses, before each backward pass.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:

@@ -98,7 +98,7 @@ def transfers_of(
 
     Args:
         holders: for each part of the old cut, the ids of the workers that have it; they take turns.
-        grid: of the new cut.
+        grid: the grid of the new cut.
         receivers: by rank, the ids of the workers that lack their new shard.
     """
     old_grid = grid_of_parts(len(holders), grid.partners)

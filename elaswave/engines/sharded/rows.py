@@ -111,11 +111,12 @@ class CommittedRows:
     """The committed shards that this worker goes back to after a failure, and the recovery that restores them.
 
     Attributes:
-        copies: of each worker's rows, on others.
+        copies: the number of snapshots of each worker's shard on other workers.
         cut_for: ids of the workers for which the script's tensors are cut now.
         is_within_batches: this worker recovers within its loop over batches, and could go on with them.
-        is_restored: it could not, and has recovered already when the abandoned step ends.
-        script_error: that has ended the script in a step that a failure had interrupted.
+        is_restored: the worker could not go on with its batches, and has recovered already when the abandoned step
+            ends.
+        script_error: the error that has ended the script in a step that a failure had interrupted.
         is_stranded: a member was lost in something that can't be repeated.
         needs_all_ranks: the script is in its share of an evaluation, or in a collective behind it.
     """

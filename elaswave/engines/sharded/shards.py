@@ -223,18 +223,19 @@ class ShardVersion:
     """A snapshot: the state after a step, as one worker holds it.
 
     Attributes:
-        step: the last that it contains.
+        step: the last step that the state contains.
         cut: number of the layout, which grows whenever the members change.
-        grid: of the workers that share it.
+        grid: the grid of the workers that share the state.
         own_part: number of this worker's shard.
         unsharded: the state with marks, which `leaves` describe.
         shards: by number, this worker's shard and copies of others, on the host.
         frozen: by number, this worker's shards of the parameters that are in their files instead.
-        routes: of all workers' copies.
-        weights_digest: of all weights; 0 if workers have not compared them after this step.
-        digests: of the `shards`, as their owners have told them; none of the state that the scripts have made.
-        whole_digest: see `whole_digest_of`.
-        is_interim: it has no copies; those of the cut before stand in for them until the next commit.
+        routes: the owner and holder of every copy, for all workers.
+        weights_digest: the digest of all weights; 0 if workers have not compared them after this step.
+        digests: the digests of the `shards`, as their owners have told them; empty for the state that the scripts have
+            made.
+        whole_digest: the digest of the whole state; see `whole_digest_of`.
+        is_interim: this version has no copies; those of the cut before stand in for them until the next commit.
     """
 
     step: int

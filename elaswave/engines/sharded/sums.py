@@ -128,7 +128,7 @@ class ShardedSums(Scaled):
         parts: torch's `FSDPParam`s.
         carry: runs an operation of all workers, given the tensors' device and the axes of its groups.
         grid: returns how the workers share the model now.
-        weight: returns that of the present batch; None if another worker counts it.
+        weight: returns the weight of the present batch; None if another worker counts it.
         is_audited: returns whether the sums of the present pass are checked.
         with_direct_sends: returns `axes_with_direct_sends` for the present members.
 

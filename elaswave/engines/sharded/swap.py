@@ -31,7 +31,7 @@ class Swap:
 
     Attributes:
         is_under_way: the step goes on with a new worker, which has still to come to its batches.
-        has_communicated: the script has done so in this step, outside of the batches.
+        has_communicated: the script has communicated in this step, outside of the batches.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:

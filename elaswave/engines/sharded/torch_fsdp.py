@@ -135,7 +135,7 @@ def own_rows(tensor: torch.Tensor) -> torch.Tensor:
 
 
 local_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
-"""As `own_rows`, but the very tensor that a sharded one holds: that is quicker, but its shape must not be changed."""
+"""Returns the very tensor that a sharded tensor holds: quicker than `own_rows`, but its shape must not be changed."""
 
 Sharding = tuple[tuple[Placement, ...], torch.Size, torch.dtype, tuple[str, ...] | None]
 sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape", "dtype", "_spec.mesh._mesh_dim_names")
@@ -433,7 +433,8 @@ class Meshes:
     """The device meshes of a script, which remain the same objects when the members change.
 
     Attributes:
-        first_name: for the process groups of the present members; lower ones stay those of the script's own.
+        first_name: the number from which torch names the present members' process groups; lower ones stay the names of
+            the script's own groups.
     """
 
     def __init__(self) -> None:

@@ -71,9 +71,9 @@ class Transit:
     All workers call `queue` alike, as its sends share NCCL's queue with the collectives of the batches.
 
     Args:
-        pieces: of the script's tensors, see `pieces_of`.
+        pieces: the pieces of the script's tensors, see `pieces_of`.
         holders: the ranks that get a copy from this worker; None if no worker sends any.
-        copies: by owner, the buffers for those that this worker gets.
+        copies: by owner, the buffers for the copies that this worker gets.
         is_checked: the script runs meanwhile, and may change its tensors.
     """
 

@@ -41,9 +41,9 @@ class Twins:
     """Adds twins to an optimizer, until `remove`.
 
     Args:
-        numbers: of the tensors of the state that the copies are of.
-        copies: by rank of the owner.
-        gradients: likewise, of the `parameters`.
+        numbers: the number of each tensor in the copied state, by the tensor's memory.
+        copies: the copies of other workers' shards, by rank of the owner.
+        gradients: the owners' shards of the gradients of the `parameters`, by rank of the owner.
 
     Attributes:
         parameters: by rank of the owner, the twins of the `parameters` by their number there.

@@ -29,7 +29,7 @@ class Vacancy:
     """The wait of the survivors while a model-parallel group is incomplete.
 
     Attributes:
-        plan: while the vacancy is open, the state that all go back to, and who has which shard of it.
+        plan: while the vacancy is open, the state that all workers go back to, and who has which shard of it.
         members: ids of the workers that have agreed on that plan.
     """
 

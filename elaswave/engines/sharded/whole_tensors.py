@@ -60,7 +60,7 @@ class WholeTensors:
     Attributes:
         repeats: the present call is repeated if a member is lost.
         writes: the script writes a distributed checkpoint, which must not have worthless values.
-        receivers: ids of workers that alone have got whole tensors since the last step.
+        receivers: ids of workers that alone have got unsharded tensors since the last step.
     """
 
     def __init__(self, engine: "ShardedEngine", kept: ShardedKept) -> None:

@@ -67,8 +67,8 @@ class Checkpoints:
     """Lets a `recipe` write its checkpoints, of which a failure leaves none wrong or missing; all workers call this.
 
     Attributes:
-        training_loss: of the last step.
-        position: that of the loaded checkpoint; empty without one, and for one of plain Automodel.
+        training_loss: the loss of the last step.
+        position: the job's position in the loaded checkpoint; empty without one, and for one of plain Automodel.
     """
 
     def __init__(self, recipe: Any, job: Job, parallelism: ExpertParallelism | None) -> None:

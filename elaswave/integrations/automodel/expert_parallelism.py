@@ -31,7 +31,7 @@ class ExpertParallelism:
     Automodel's own code divides the experts among the workers of a group, and sends the tokens.
 
     Attributes:
-        group_mesh: of this worker's group.
+        group_mesh: the device mesh of this worker's group.
     """
 
     def __init__(self, grid: Grid, device: torch.device) -> None:

@@ -60,7 +60,7 @@ class Routers:
     """Updates the biases of a model's routers from the tokens of a whole step.
 
     Attributes:
-        have_losses: some add an auxiliary loss.
+        have_losses: some routers add an auxiliary loss.
     """
 
     def __init__(self, model: nn.Module) -> None:

@@ -32,7 +32,8 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
         settings: DeepSpeed's config, or the path of its JSON file: ZeRO stage 1 or 2.
         build: settings -> engine; called at the start and after every membership change.
         steps: number of steps in the run.
-        config: its `elasticity`, `snapshot`, `checkpoint` and `run` apply, `training.seed` and `training.device`.
+        config: ElasWave's settings, of which `elasticity`, `snapshot`, `checkpoint`, `run`, `training.seed` and
+            `training.device` apply.
 
     Raises:
         ConfigError: DeepSpeed's config uses something that is not elastic here.
@@ -85,7 +86,7 @@ class Job(Handle):
     """One worker of a job that trains a DeepSpeed engine.
 
     Attributes:
-        engine: used like DeepSpeed's; stays valid when the real engine is rebuilt.
+        engine: the engine, used like DeepSpeed's; it stays valid when the real engine is rebuilt.
     """
 
     def __init__(self, training: Training) -> None:

@@ -23,7 +23,7 @@ class Pipeline:
 
     Args:
         layers: DeepSpeed's LayerSpecs and TiedLayerSpecs, modules and functions.
-        loss_fn: the mean over the targets of a micro-batch.
+        loss_fn: returns the mean loss over the targets of a micro-batch.
 
     Example:
         from elaswave.integrations.deepspeed.pipeline import Pipeline

@@ -27,8 +27,9 @@ def read_fsdp(config: Mapping[str, Any], words: Iterable[str] = (), source: str 
     """Return the sharding that FSDP's options ask for; raise ConfigError for what can't be carried out.
 
     Args:
-        config: with or without "fsdp_" before the keys; may have those of Accelerate's `ParallelismConfig`, too.
-        words: of the older form `fsdp="full_shard auto_wrap offload"`.
+        config: FSDP's options, with or without "fsdp_" before the keys; may have those of Accelerate's
+            `ParallelismConfig`, too.
+        words: the words of the older form `fsdp="full_shard auto_wrap offload"`.
     """
     options = {key.removeprefix("fsdp_"): value for key, value in config.items()}
     for word in map(str.lower, words):

@@ -96,7 +96,8 @@ def shard_model(
     if it isn't trained.
 
     Args:
-        optimizers: made for the whole parameters; they get the sharded ones, and their states are sharded.
+        optimizers: optimizers made for the unsharded parameters; they get the sharded ones, and their states are
+            sharded.
         wrap_policy: a framework's own wrapping policy, in place of that in `sharding`.
     """
     end_loading()

@@ -101,7 +101,7 @@ def make_optimizer(
     As in DeepSpeed, all parameters are one group, and Adam is fused on a GPU, where torch's would copy a moment.
 
     Args:
-        auto: by name, such as "lr", what "auto" stands for.
+        auto: the values that "auto" stands for, by name, such as "lr".
         device_type: where the optimizer's state will be.
     """
     name, options = torch_optimizer_of(section)

@@ -50,24 +50,24 @@ class Sharding:
     """The sharding that a script has asked for. None leaves a value to the framework's own arguments.
 
     Attributes:
-        origin: for messages, such as "FSDP1" or "DeepSpeed ZeRO-3".
+        origin: the name of what was asked for, for messages, such as "FSDP1" or "DeepSpeed ZeRO-3".
         reshard_after_forward: free a block's weights between its forward and backward pass.
-        shard_size: workers in each replica of hybrid sharding; None for a single replica.
+        shard_size: the number of workers in each replica of hybrid sharding; None for a single replica.
         shards_within_node: hybrid sharding with one replica on each node.
-        groups: only with tensor or context parallelism.
+        groups: the degrees of tensor and context parallelism; None without either.
         offload: shards, gradients and the optimizer's state are in host memory.
         bf16: compute in bfloat16, with trained weights in float32.
-        block_classes: names; by default those that the model declares.
-        min_parameters: of a block, with `Wrapping.BY_SIZE`.
+        block_classes: the class names of the blocks to shard; by default those that the model declares.
+        min_parameters: the least number of parameters in a block, with `Wrapping.BY_SIZE`.
         ignored_modules: a regular expression for names of modules that stay whole.
         offload_activations: what activation checkpointing keeps is in host memory.
         efficient_loading: no process is to hold the whole model: `cpu_ram_efficient_loading`, or ZeRO-3's `zero.Init`.
         sharded_checkpoints: each worker is to write its own shard.
         exports_bf16: with `bf16`, the finished model is saved in bfloat16, as DeepSpeed does.
         stays_whole: only master weights, gradients and the optimizer's state are sharded, as with ZeRO below stage 3.
-        clip_norm: 0 for no clipping.
+        clip_norm: the largest gradient norm; 0 for no clipping.
         zero: the DeepSpeed config, if there is one.
-        optimizer: the section of a DeepSpeed config, which may have "auto" values; `scheduler` likewise.
+        optimizer: the `optimizer` section of a DeepSpeed config, which may have "auto" values; `scheduler` likewise.
         without_effect: keys that were given, and only tune the speed or the output of FSDP1 or DeepSpeed.
     """
 

@@ -36,7 +36,8 @@ FIRST_RELEASE = (5, 27)
 MIXIN = "transformers.distributed.mixin"
 ORIGIN = "tensor parallelism of transformers"
 REFUSED_STYLES = ("unit_colwise", "unit_rowwise", "packed_colwise", "packed_rowwise", "moe_tp_experts")
-"""They have meshes of their own, or interleave the parts of their partners."""
+"""Styles of a tensor-parallel plan that are refused: they have their own meshes, or interleave their partners'
+parts."""
 
 _plain_meshes: Callable[[Any], Any] | None = None
 

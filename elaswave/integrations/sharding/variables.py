@@ -32,7 +32,7 @@ FSDP_OPTIONS = (
     *("ignored_modules", "min_num_params", "offload_params", "reshard_after_forward", "sharding_strategy"),
     *("state_dict_type", "transformer_cls_to_wrap", "version"),
 )
-"""Those of Accelerate's that have an effect. Other programs have variables that begin with FSDP_, too."""
+"""Accelerate's FSDP options that have an effect. Other programs have variables that begin with FSDP_, too."""
 PARALLELISM_OPTIONS = ("dp_replicate_size", "dp_shard_size", "tp_size", "cp_size", "sp_size")
 
 _hidden_switches: dict[str, str] = {}

@@ -46,7 +46,7 @@ class ZeroEngine:
     """Stands for a `DeepSpeedEngine`, and passes other names on to its model, as that does.
 
     Attributes:
-        gradient_norm: of the last step.
+        gradient_norm: the gradient norm of the last step.
     """
 
     def __init__(self, model: nn.Module, job: Job, zero: ZeroConfig, *, bf16: bool) -> None:

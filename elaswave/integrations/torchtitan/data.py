@@ -23,7 +23,8 @@ from elaswave.state import states
 STATE_BYTES_MAX = 64 << 20  # of a loader's state, which has the rest of a document
 REPORT_BYTES_MAX = 256 << 10  # of the compressed states that a worker reports in a step; the rest waits
 SHARED_BYTES_MAX = states.SKELETON_BYTES_MAX * 3 // 8
-"""Of all compressed states. A new worker gets them in one message, with as much again that is on its way."""
+"""Size limit of the compressed states of all loaders together. A new worker gets them in one message, with as much
+again that is on its way."""
 SIZE_KEY = "world_size"  # in a checkpoint, the number of loaders
 Bookmark = tuple[int, str | None]  # batches that a loader has read, and its state then; None for a new loader
 
@@ -73,7 +74,8 @@ class RankStream(Stream, IterableDataset):
         build: makes the loader of a rank, given that rank and the number of all.
 
     Attributes:
-        bookmarks: by rank; under `_partial_key`, the beginning of one whose further pieces have yet to come.
+        bookmarks: each loader's bookmark, by rank; under `_partial_key`, the beginning of one whose further pieces have
+            yet to come.
         loading_s: time spent reading, until the trainer resets it.
     """
 

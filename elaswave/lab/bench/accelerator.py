@@ -39,7 +39,7 @@ JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "zero": ("the same Trainer with a config of DeepSpeed ZeRO-3", (4,)),
     "layers": ("layers", (12,)),
 }
-"""What a job trains, and the steps in which its second worker is killed."""
+"""By kind of job: a description of what it trains, and the steps in which its second worker is killed."""
 PARTS = (
     "bits",
     "loop",
@@ -57,7 +57,7 @@ PARTS = (
     "copies",
     "learning",
 )
-"""By how much they tell, as the last ones are left out if the time is over."""
+"""The parts of the benchmark, the most telling first, as the last ones are left out if the time is over."""
 SAME_BITS_AS = {"sleep": "backward"}  # kinds of jobs that train what another one does
 EXAMPLE = Path(__file__).parents[3] / "examples" / "sharded.py"
 EXAMPLE_STEPS = 400  # enough for NCCL to form before half of them

@@ -29,7 +29,8 @@ KILL = "a worker is killed inside backward, with 1,500 launches in flight"
 KILL_WHEN_FULL = "the same with 95 % of the memory in use"
 SLEEP = "a worker sleeps 35 s in its last batch"
 STRAINS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
-"""By kind of job: what happens in it, one after the other. Each leaves a file of its name in the present folder."""
+"""The strains that happen in each kind of job, one after the other. Each leaves a file of its name in the present
+folder."""
 
 
 def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:

@@ -118,7 +118,8 @@ IN_PLACE = "in place"
 SHM = "shared memory"
 TCP = "TCP"
 TRANSPORTS = {IN_PLACE: Transport.AUTO, SHM: Transport.SHM, TCP: Transport.TCP}
-"""In place is what a job does by itself: large tensors are read where they are, unless the kernel forbids it."""
+"""The transport of each contender. A job reads in place by default: large tensors are read where they are, unless the
+kernel forbids it."""
 CONTENDERS = (GLOO, *TRANSPORTS)
 
 Call = Callable[[], object]

@@ -88,11 +88,11 @@ class ElasWaveJob(LoggedJob):
 
 HANG_S = 10
 COLLECTIVE_S = 120
-"""Timeout of the process group, where a worker hangs, and else. Only by it do survivors learn of that; torch's default
-is 30 minutes."""
+"""Timeouts of the process group: `HANG_S` where a worker hangs, else `COLLECTIVE_S`. Survivors learn of a hang only by
+the timeout; torch's default is 30 minutes."""
 SAVED_EVERY = 10
-"""DeepSpeed names a checkpoint the latest before all ranks have written it: a kill in between leaves a torn one. So it
-saves more seldom than the others."""
+"""Factor by which DeepSpeed saves more seldom than the others. It names a checkpoint the latest before all ranks have
+written it, so a kill in between leaves a torn one."""
 
 
 class RestartJob(LoggedJob):
@@ -212,7 +212,7 @@ class TorchftJob(LoggedJob):
     """
 
     JOIN_TIMEOUT_MS = 10_000
-    """As torchft's README has it; the default of 60 s would only make faults worse."""
+    """The lighthouse's join timeout, as in torchft's README; the default of 60 s would only make faults worse."""
     WAIT_MS_PER_MILLION = 20  # parameters
 
     def __init__(self, config: Config, workers: int, *, timeout_ms: int, heartbeat_ms: int, tick_ms: int) -> None:
@@ -290,7 +290,8 @@ class RecoveryContender:
     times: float = 0.0  # as long it should take at least
     cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
     state_bytes: Callable[[int], float] = lambda workers: STATE_BYTES
-    """Of one worker for each parameter of the model, by the number of workers; without its snapshots of others."""
+    """Returns one worker's bytes of state per parameter, given the number of workers; without its snapshots of
+    others."""
 
 
 def _pipeline(config: Config, workers: int, every_steps: int) -> LoggedJob:

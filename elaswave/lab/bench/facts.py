@@ -73,7 +73,7 @@ SETTINGS: Mapping[str, Setting] = {
     EWC_LORA: Setting(lr=3e-3, strength=3e5),
     "CLASSP": Setting(lr=0.03, is_classp=True),
 }
-"""Of each method, the one that forgot least on seed 100 with `for_tuning`; docs/benchmarks.md lists the others."""
+"""The setting of each method that forgot least on seed 100 with `for_tuning`; docs/benchmarks.md lists the others."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

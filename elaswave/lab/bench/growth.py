@@ -61,7 +61,7 @@ GROWN: Mapping[str, Settings] = {
     "a step, by micro-batches": {"training": {"train_batch_size": 12 * TIMES}},
     "a recovery, by parameters": {"model": {"layers": 2 * TIMES}},
 }
-"""Settings with ten times as much."""
+"""By workload, the settings that make it ten times as large."""
 
 
 class Meter:

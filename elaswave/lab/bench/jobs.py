@@ -40,7 +40,7 @@ class FaultKind(StrEnum):
 
 OF_NODES = (FaultKind.NODE, FaultKind.COORDINATOR)  # jobs are started on two nodes for these
 RETURNS = (FaultKind.KILL, FaultKind.TWO)
-"""Whoever is lost by these is replaced, and waited for. Whoever hangs may stay so: not all systems replace it."""
+"""Faults whose victims are replaced and waited for. A hung worker may stay so: not all systems replace it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -198,7 +198,7 @@ TAIL_BYTES = 2000
 MONITOR_INTERVAL_S = 0.05
 """How often torchrun looks at its workers; as in `elaswave launch`, and half of torchrun's default."""
 _JOB_VARIABLES = ("ELASWAVE_", "PET_", "TORCHELASTIC_", "MASTER_", "TORCHFT_")
-"""Beginnings of variables that describe this process or another job."""
+"""Name prefixes of the environment variables that describe this process or another job."""
 
 Result = TypeVar("Result")
 

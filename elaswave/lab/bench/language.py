@@ -37,9 +37,10 @@ EWC_STRENGTH = 300.0
 EWC_LR = 5e-3
 LORA_LR = 5e-4
 WARM_UP = 0.04
-"""Chosen on seeds 100 to 102; judged are others. The rate rises over the first share of steps, and then falls linearly
-to zero. Adapters that are held back need a high one: at a lower, or a constant one, some seeds leave the new source
-half learned, whatever the strength. Free ones fall apart at it, so they are shown at a rate of their own too."""
+"""The adapters' hyperparameters, chosen on seeds 100 to 102 and judged on others. The learning rate rises over the
+first `WARM_UP` share of steps, and then falls linearly to zero. Adapters that are held back need a high rate: at a
+lower or a constant one, some seeds leave the new source half learned, whatever the strength. Free adapters fall apart
+at that rate, so they are shown at a rate of their own too."""
 FULL_LR = 1e-3
 UNHELD = "LoRA, at the rate of EWC-LoRA"
 

@@ -53,7 +53,8 @@ LAYOUTS = 2  # between which a layer moves there and back
 BASELINE = f"{ZeroLayout.CONTIGUOUS}, {BLOCKING}"
 BEST = f"{ZeroLayout.INTERLEAVED}, {BACKGROUND}"
 WIDTHS = (256, 384)
-"""What all of a job do before they compute takes the same time in both, what they move grows with the square."""
+"""The default model widths. The workers' work before they compute takes the same time at both, while the state that
+they move grows with the square of the width."""
 GOAL = 0.8
 SEQUENCE_LENGTH = 8
 SETTLED_STEPS = 3

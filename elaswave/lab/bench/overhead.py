@@ -37,21 +37,23 @@ DEEPSPEED = "deepspeed ZeRO-1"
 ONE_F_ONE_B = "torch 1F1B"
 DDP_LOOP = "torch DDP, loop"
 LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, **dict.fromkeys(trainers.SHARDED_MODELS, "torch FSDP2")}
-"""What is trained by loops of one's own, and by which rival."""
+"""The models that a script's own loop trains, each with its rival."""
 GOALS = {EXACT: 1.1, FAST: 1.0}
 DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
-"""Most that a step may take, in steps of the best rival and of DDP as it comes, by how the names of ours begin."""
+"""The most that a step may take, in steps of the best rival (`GOALS`) and of untuned DDP, by the prefix of our
+contender's name."""
 LORA_MEMORY_GOAL = 1.3  # in peaks of plain FSDP2, snapshots included
 TUNED = "tuned "
 FORMERLY = "flushing "
-"""Before the name of a rival with ElasWave's settings of a process; and what was there before."""
+"""The prefix for the name of a rival that has ElasWave's process settings (`TUNED`), and an older spelling that is
+still accepted."""
 KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
     "data parallel": ("", (DDP,)),
     "sharded optimizer": ("", (ZERO, DEEPSPEED)),
     "pipeline": (", stages", (ONE_F_ONE_B,)),
     **{f"loop, {model}": (f", loop, {model}", (f"{rival}, {model}",)) for model, rival in LOOPS.items()},
 }
-"""By kind of training: how the names of ours end, and the rivals."""
+"""By kind of training: the suffix of our contenders' names, and the rivals."""
 OURS = {kind: (EXACT + end, FAST + end) for kind, (end, _) in KINDS.items()}
 RIVALS = {kind: [how + name for name in rivals for how in ("", TUNED)] for kind, (_, rivals) in KINDS.items()}
 PLAIN_DDP = (DDP, *(f"{DDP_LOOP}, {model}" for model in LOOPS))
@@ -63,25 +65,26 @@ CONTENDERS = tuple(
     )
 )
 USUAL = [name for name in CONTENDERS if not name.endswith(fine_tuning.MODELS)]
-"""The others download a model, and take gigabytes: they run only if they are named."""
+"""The contenders that run by default. The others download a model and take gigabytes: they run only if they are
+named."""
 _PLAIN = [name for name in USUAL if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
-"""Contenders that tell what the parts of their steps take."""
+"""Contenders that report how long the parts of their steps take."""
 TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.StepFigures]]] = {
     DDP: trainers.ddp,
     ZERO: partial(trainers.ddp, sharded=True),
     DEEPSPEED: trainers.deepspeed_zero,
     ONE_F_ONE_B: trainers.pipelining,
 }
-"""Rivals of layers, by config, rank and number of ranks."""
+"""The training loops of the layer engine's rivals; each takes the config, the rank and the number of ranks."""
 PACKAGES = {DEEPSPEED: "deepspeed", TUNED + DEEPSPEED: "deepspeed"}
 COMMON = (
     *("--training.steps", "1000000", "--elasticity.spares", "0"),
     *("--optimizer.schedule", "constant", "--optimizer.warmup_steps", "0", "--optimizer.decay", "all"),
     *("--optimizer.lr", "1e-5"),
 )
-"""No end, the optimizer that rivals have, and weights that hardly move: others would change how long a step takes, as
-some processors are several times slower with numbers close to zero."""
+"""Settings of all contenders: no end, the rivals' optimizer, and weights that hardly move. Moving weights would change
+how long a step takes, as some processors are several times slower with numbers close to zero."""
 LOSS_TOLERANCE = 1e-4  # relative; sums in another order differ by far less, other samples or other dropout by far more
 NOTES = (
     "peak_mib: per worker, beyond its imports; memory that workers share is counted once (PSS)",

@@ -19,8 +19,9 @@ GATHER = "gather"
 COMMIT = "commit"
 REST = "rest"
 PARTS = (FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST)
-"""In order: `sums` adds up gradients, `reduce` brings those of all workers together and has their norm, `gather` the
-weights; `commit` proves and copies the state. A rival without a part has that in the one before, or not at all."""
+"""The parts of a step, in order: `sums` adds up gradients, `reduce` combines the gradients of all workers and takes
+their norm, `gather` gathers the weights, and `commit` verifies and copies the state. A rival without a part does that
+work in the part before, or not at all."""
 OF_STAGES = {
     StepPart.FORWARD: FORWARD,
     StepPart.BACKWARD: BACKWARD,
@@ -31,7 +32,7 @@ OF_STAGES = {
     StepPart.COMMIT: COMMIT,
     StepPart.SNAPSHOT: COMMIT,
 }
-"""Parts that begin where a job reaches a stage of its step."""
+"""The measured part that begins when a job reaches each `StepPart`."""
 _SYSCALLS = {"x86_64": 298, "aarch64": 241}
 """Numbers of perf_event_open; see https://man7.org/linux/man-pages/man2/perf_event_open.2.html"""
 _ATTRIBUTES = struct.Struct("=IIQQQQQIIQ")  # of an event, as in the first release of that call

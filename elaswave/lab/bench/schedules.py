@@ -13,8 +13,8 @@ from elaswave.faults.fault import MISSING_POINTS, Fault
 from elaswave.run.events import Phase, StepPart
 
 HOLD_AT = StepPart.BACKWARD
-"""Every member passes it in every step, looks at its messages behind it, and only then tells whether it has seen a new
-view, and whether it leaves."""
+"""The part of a step at which workers are held. Every member passes it in every step, then reads its messages, and only
+then tells whether it has seen a new view, and whether it leaves."""
 PARTS = tuple(StepPart)
 PHASES = tuple(Phase)
 SUBSTITUTES: dict[str, str] = {
@@ -34,7 +34,8 @@ LEAVE_SHARE = 0.12
 JOIN_SHARE = 0.12
 START_SHARE = 0.25
 GATHER_SHARE = {False: 0.75, True: 0.25}
-"""How often it is waited for those who come, by whether there is a recovery at hand that can be disturbed."""
+"""The probability that a schedule waits for arriving workers, by whether a recovery is at hand that can be
+disturbed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -68,7 +68,7 @@ FAULT_KINDS = {
     LEAVE: (1, 0, signal.SIGTERM),  # a node leaves as planned, another one comes
     PAUSE: (1, 0, signal.SIGSTOP),  # an agent is stopped until the others go on without it, and then continued
 }
-"""How often each is drawn, in percent; how many workers it hurts, where 0 is for a whole node; and by which signal."""
+"""By kind of fault: how often it is drawn, in percent; how many workers it hits, 0 for a whole node; and its signal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

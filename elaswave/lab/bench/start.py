@@ -60,8 +60,8 @@ with ew.join() as job:
             Path(sys.argv[1]).write_text(str(time.time()))
 """,
 }
-"""Training loops that tell when their first step is done, behind `COMMON`; that of DDP must know nothing of this
-package."""
+"""Training loops that record when their first step is done; each is appended to `COMMON`. The DDP loop must know
+nothing of this package."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -132,7 +132,8 @@ PRINTED_BATCH = 4  # the paper's, for its moments, which grow with the batch
 CLIP_NORM = 1.0
 FISHER_SAMPLES = 200
 DECAY_SHARE = 0.25
-"""Of the steps, in which the rate falls to 0. At the full rate, a few batches can spoil a fifth of the images."""
+"""The last share of the steps, in which the learning rate falls to 0. At the full rate, a few batches can spoil a fifth
+of the images."""
 
 
 def adapt(world: World, wording: Wording, objective: Objective, steps: int, generator: torch.Generator) -> nn.Module:

@@ -50,9 +50,9 @@ CASES = (
     LossCase(name="640x16", grid=Grid(replicas=640, stages=16, layers=80, micro_batches=5120), lost=100),
 )
 EMULATED = (LossCase(name="2x4", grid=Grid(replicas=2, stages=4, layers=24, micro_batches=24), lost=1), CASES[0])
-"""What 8 and 12 workers do in real processes."""
+"""The cases that are emulated with 8 and 12 workers in real processes."""
 PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micro_batches // 2)) for case in EMULATED)
-"""The same on a wall clock: steps half as long, of operations so long that waking up in time is little beside them."""
+"""The emulated cases for a wall clock: steps half as long, of operations so long that waking up late hardly matters."""
 UNIT_S = 0.024  # a layer's forward: so long that what messages and waking up cost is little beside it, on two cores too
 MACHINE = Overheads(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
 DEVIATION_GOAL = 0.03

@@ -33,14 +33,15 @@ from elaswave.run.events import StepPart
 
 WIDTH = 16
 SEQUENCE = 4
-"""Of the smallest layers that are whole: what is computed does not matter here, who computes it does."""
+"""Width and sequence length of the smallest complete layers: what is computed doesn't matter here, only who computes
+it."""
 STAMP_BYTES = 8
 TIMEOUT_S = 300.0
 REPEATS = 3  # steps in a row, so that those which overlap do
 AWAKE_S = 0.0015
-"""How long before the end of a wait nobody sleeps any more: about what a busy machine is late to wake up."""
+"""Seconds before the end of a wait at which a worker stops sleeping: about what a busy machine is late to wake up."""
 OVERSHOOT_MOST = 1.05
-"""How much longer operations may take than they should, over a step of the worst worker, to be believed."""
+"""The largest factor by which the worst worker's operations may overrun in a step, if the measurement is to count."""
 OVERSHOOT_GOOD = 1.015  # a try with no more is not made again; of several, the one with the least counts
 TRIES = 3
 SHARE_TAG = 1

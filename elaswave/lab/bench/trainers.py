@@ -148,7 +148,7 @@ def _sharded() -> tuple[nn.Module, TensorDataset, int]:
 
 WORKLOADS = {"ResNet": _resnet, "transformer": _transformer, "sharded transformer": _sharded}
 WORKLOADS |= {name: partial(fine_tuning.sharded, name) for name in fine_tuning.MODELS}
-"""What make a model, its inputs and targets, and the number of samples in a batch."""
+"""By workload, the function that makes a model, its inputs and targets, and the number of samples in a batch."""
 SHARDED_MODELS = ("sharded transformer", *fine_tuning.MODELS)
 
 

@@ -8,13 +8,13 @@ from typing import Any
 
 EDGE_SHARE = 0.2  # part of a process's life, at its beginning and at its end, that are compared
 OFTEN = 0.9
-"""Share of looks at which no more files and threads are there than are counted: fewer are, for a moment, whenever a
-worker is lost."""
+"""The quantile of the samples at which files and threads are counted: there are fewer for a moment whenever a worker
+fails."""
 
 
 Sample = dict[str, Any]
-"""When it was taken, of which process, with which role, after how many recoveries; and what the process had:
-`memory_bytes` of its own, without pages of files, such as the text of libraries, `shared_bytes`, `files`, `threads`."""
+"""One measurement of a process: its time, the process, its role, and the number of recoveries so far; and what the
+process had: `memory_bytes` of its own, without pages of files such as libraries, `shared_bytes`, `files`, `threads`."""
 
 
 def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | None:

@@ -48,7 +48,8 @@ class Findings:
     """The measurements of the checks for faulty processors.
 
     Attributes:
-        steps_until_found: by kind of fault; None for one whose worker was not named and left out.
+        steps_until_found: by kind of fault, the steps until each run found it; None for a run whose faulty worker was
+            not named and left out.
         costs: by model, the time of the checks as a share of all steps, with the default of `elasticity.recheck`.
     """
 

@@ -41,14 +41,15 @@ class ElasticWeights(Penalty):
     `pull` adds the gradient of strength / 2 * sum of importance * (w - anchor)^2 to that of a step.
 
     Args:
-        model: it may be sharded, also later.
+        model: the model whose weights are held; it may be sharded, also later.
         strength: the papers' lambda.
         online: hold weights where the last task left them; otherwise every task pulls to where it has been.
-        names: of the parameters to hold; by default those that are trained now.
+        names: the names of the parameters to hold; by default those that are trained now.
 
     Attributes:
-        importances: by name, in float32 or better, and sharded like the parameter; empty before a measurement.
-        anchors: likewise.
+        importances: each parameter's importances by name, in float32 or better, and sharded like the parameter; empty
+            before a measurement.
+        anchors: the values to which the weights are pulled, stored like `importances`.
 
     Example:
         from elaswave.lab.continual.ewc import ElasticWeights
@@ -257,7 +258,7 @@ _RANGES: Mapping[str, tuple[Callable[[Any], bool], str]] = {
     **dict.fromkeys(("beta1", "beta2"), (lambda value: 0 <= value < 1, "from 0 to below 1")),
     "task_ends": (lambda ends: [*ends] == sorted({end for end in ends if end >= 1}), "step numbers from 1, ascending"),
 }
-"""By the name of an option, which of its values are legal, for all optimizers."""
+"""By name of an option of any optimizer: a test for its legal values, and their description."""
 
 
 class ElasticSGD(ByParameter):

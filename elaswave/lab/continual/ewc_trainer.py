@@ -44,7 +44,8 @@ MEASURING_ARGUMENTS: Mapping[str, Any] = {
     "neftune_noise_alpha": None,
     "include_num_input_tokens_seen": "no",
 }
-"""One pass over all samples that leaves no trace. Batch sizes stay, as a DeepSpeed config may prescribe them."""
+"""Trainer arguments for one pass over all samples that leaves no trace. Batch sizes stay, as a DeepSpeed config may
+prescribe them."""
 
 _hosts = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
 

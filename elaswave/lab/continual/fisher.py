@@ -24,11 +24,12 @@ class Fisher:
     """The importances of a model's weights; further measurements add to them. Give it to `job.keep`.
 
     Args:
-        model: it may be sharded, also later.
-        names: of the parameters to measure, which may be frozen; by default those that are trained now.
+        model: the model to measure; it may be sharded, also later.
+        names: the names of the parameters to measure, which may be frozen; by default those that are trained now.
 
     Attributes:
-        importances: by name, in float32 or better, and sharded like the parameter; empty before a measurement.
+        importances: each parameter's importances by name, in float32 or better, and sharded like the parameter; empty
+            before a measurement.
     """
 
     def __init__(self, model: nn.Module, names: Iterable[str] | None = None) -> None:
@@ -95,8 +96,9 @@ class Fisher:
         Args:
             samples: a data set with a length.
             loss: a batch of one sample -> its negative log-likelihood.
-            collate: as `collate_fn` of a DataLoader.
-            samples_per_step: a failure costs at most so many; choose a multiple of the number of workers.
+            collate: makes a batch of samples, as `collate_fn` of a DataLoader does.
+            samples_per_step: the number of samples in a step, which is the most that a failure costs; choose a multiple
+                of the number of workers.
 
         Raises:
             ConfigError: the model is not kept, there are no samples, or a gradient is not finite.

@@ -80,10 +80,10 @@ def semantic_variations(
     """Learn embeddings that mean what the wanted style's text means, and differ from one another.
 
     Args:
-        tokens: of two texts, as from `tokenizer(["a dog", "a cat"], padding=True, return_tensors="pt")`: what the
-            images are, and what they are to be.
-        count: of variations.
-        generator: on the CPU; it draws their first values.
+        tokens: the tokens of two texts, as from `tokenizer(["a dog", "a cat"], padding=True, return_tensors="pt")`:
+            what the images are, and what they are to be.
+        count: the number of variations.
+        generator: a random generator on the CPU, which draws the variations' first values.
 
     Raises:
         ConfigError: there are not two texts that differ, or the count is below 2 or not below the embeddings' width.
@@ -191,7 +191,8 @@ def reach_loss(images: Tensor, text: Tensor, reach: float) -> Tensor:
 # -- the second stage: the loss of a generator -------------------------------------------------------------------
 
 NUDGE = 1e-3
-"""An adapted generator begins a little beside its source: where they are equal, no direction has a gradient."""
+"""Scale of the noise that moves an adapted generator away from its source at the start: where they are equal, no
+direction has a gradient."""
 REACH_WEIGHT = 10.0
 
 
@@ -226,11 +227,12 @@ class Restyling:
     Args:
         source: the generator as it was, from latents to images. Freeze what is not to be adapted, such as a mapping
             network, and nothing else.
-        encoder: frozen, in `eval()`.
-        wording: from `semantic_variations`.
+        encoder: the model that embeds images; frozen, and in `eval()`.
+        wording: the result of `semantic_variations`.
         fisher_latents: batches of one latent each, at which it is measured how much each weight matters.
-        to_pixels: from the generator's images to the encoder's `pixel_values`, with gradients, such as `clip_pixels`.
-        generator: on the CPU; it draws the objective's noise.
+        to_pixels: a differentiable function from the generator's images to the encoder's `pixel_values`, such as
+            `clip_pixels`.
+        generator: a random generator on the CPU, which draws the objective's noise.
 
     Raises:
         ConfigError: the objective has springs, but there are no latents or no weights for them.

@@ -49,7 +49,8 @@ class ElasticAdapters(Penalty):
     Other trained weights, such as `modules_to_save`, are not held. An `EWCTrainer` takes it as its `ewc`.
 
     Args:
-        model: with one active LoRA adapter. It may be sharded, also later; `pull` then gathers one layer at a time.
+        model: a PEFT model with one active LoRA adapter. It may be sharded, also later; `pull` then gathers one layer
+            at a time.
 
     Raises:
         ConfigError: the model has no such adapter, or one that changes more than a product, such as DoRA; or its frozen

@@ -24,10 +24,10 @@ from elaswave.errors import ConfigError
 # Three kinds of text out of the standard library's sources: prose, code and tables, in one small alphabet.
 
 SYMBOLS = " abcdefghijklmnopqrstuvwxyz0#()._"
-"""All letters are small, all digits are 0; what is not here is a space, and spaces do not follow one another."""
+"""The alphabet of the texts. Letters become lower case, digits 0, and any run of other characters a single space."""
 CONTEXT = 6  # characters from which the next one is to be told
 DOMAINS = {"prose": ("*.py",), "code": ("*.py",), "tables": ("encodings/cp*.py", "encodings/iso8859*.py")}
-"""Where each is found in the standard library."""
+"""Patterns for the files of each text domain in the standard library."""
 _CHARACTERS = 100_000
 
 
@@ -192,7 +192,7 @@ def _split(x: np.ndarray, y: np.ndarray, seed: int) -> Task:
 # https://arxiv.org/abs/1801.10112 (forgetting).
 
 Matrix = Sequence[Sequence[float]]
-"""(tasks, tasks): row i, after task i was learned; column j, accuracy on task j; each from 0 to 1."""
+"""Accuracies from 0 to 1, (tasks, tasks): row i is measured after task i was learned, and column j on task j."""
 
 
 def scores(matrix: Matrix, untrained: Sequence[float]) -> dict[str, float]:

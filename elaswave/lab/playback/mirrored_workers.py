@@ -146,7 +146,8 @@ EMPTY_RESULTS = {
     "weigh": _one_for_each(torch.int64),
     "square_lanes": _lanes_of_rows,
 }
-"""By kernel, a quick way to results of the right shapes; its many plain operations would take most of a recording."""
+"""By kernel, a quick function that gives results of the right shapes; the kernel's many plain operations would take
+most of a recording."""
 
 
 def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[..., Any]) -> Callable[..., Any]:

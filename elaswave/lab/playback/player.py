@@ -35,8 +35,8 @@ class Played:
     """The times and counts of the last complete step of a trace.
 
     Attributes:
-        kernels_s: for how much of it the processors are busy; for the rest they wait for exchanges or for the host.
-        host_s: for how much of it the host is busy with Python, calls of torch and launches.
+        kernels_s: how long the processors are busy in the step; for the rest they wait for exchanges or for the host.
+        host_s: how long the host is busy in the step with Python, calls of torch and launches.
         seconds_by_name: what the operations of each name take, whether or not something hides them.
     """
 

@@ -104,7 +104,7 @@ class Nccl:
     """A stand-in for `ProcessGroupNCCL`, whose operations run in its own stream, after the current stream's work.
 
     Attributes:
-        ranks: of its members, in the job; empty for all.
+        ranks: the members' ranks in the job; empty for all ranks.
     """
 
     ranks: Sequence[int] = ()

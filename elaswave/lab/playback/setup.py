@@ -64,9 +64,10 @@ class Setup:
     """A training with AdamW on float32 weights, computed in bfloat16, with clipped gradients.
 
     Attributes:
-        batches: of each worker in a step, each with `batch_size` sequences of `sequence_length` tokens.
+        batches: the number of batches of each worker in a step, each with `batch_size` sequences of `sequence_length`
+            tokens.
         tp, cp, ep: the degrees of tensor, context and expert parallelism; `tp * cp` workers share each batch.
-        is_sharded: by FSDP2; else every worker has the whole model.
+        is_sharded: FSDP2 shards the model; else every worker has the whole model.
         has_trainer: the loop is that of transformers' Trainer; else the script's own.
     """
 

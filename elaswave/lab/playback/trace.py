@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Any
 
 Frontier = dict[int, int]
-"""What something comes after: by stream, the index of the newest operation."""
+"""The operations that something comes after: by stream, the index of the newest one."""
 COMPUTE = 0  # the stream in which the script computes
 
 
@@ -41,10 +41,10 @@ class Operation:
     Attributes:
         after: indices of the operations in other streams that it waits for.
         host_calls: calls of torch since the last entry that launch nothing, such as views.
-        python_calls: of all functions since the last entry.
-        num_bytes: read and written, copied, or exchanged.
-        ranks: those that take part in a collective, or of a shift those that send equal parts; empty for all.
-        is_deterministic: of attention, whether torch had to choose a kernel that repeats its bits.
+        python_calls: calls of all Python functions since the last entry.
+        num_bytes: bytes read and written, copied, or exchanged.
+        ranks: the ranks that take part in a collective, or that send equal parts in a shift; empty for all.
+        is_deterministic: for attention, whether torch had to choose a kernel that repeats its bits.
     """
 
     kind: Kind

@@ -77,7 +77,7 @@ COSTS: Mapping[str, PolicyCosts] = {
         "https://arxiv.org/abs/2509.03047) and 600 s with 100,000 (FT-HSDP, https://arxiv.org/abs/2602.00277)",
     ),
 }
-"""What policies pay. Times are equal where nothing speaks against it."""
+"""The costs of each recovery policy. Times are equal where nothing speaks against it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

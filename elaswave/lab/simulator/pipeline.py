@@ -123,7 +123,7 @@ class Grid:
 
 
 PAPER = Grid(replicas=2, stages=6, layers=36, micro_batches=32)
-"""96 devices as 12 nodes of 8, which are lost as a whole: a rank of this grid is a node."""
+"""The grid of the paper: 96 devices as 12 nodes of 8, which fail as a whole. A rank of this grid is a node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

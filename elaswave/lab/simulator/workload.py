@@ -234,7 +234,7 @@ TIMES: Mapping[str, Callable[[SimulatedWork, np.ndarray], float]] = {
     "oobleck": oobleck,
     "restart": lambda work, alive: _replicas(work, int(alive.sum()) // work.stages),
 }
-"""Time of a step by policy."""
+"""By policy, the function that returns the time of a step."""
 
 
 @dataclass(slots=True)

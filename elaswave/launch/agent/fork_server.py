@@ -76,7 +76,7 @@ SIGNAL_HANDLERS = {
     signal.SIGHUP: signal.SIG_DFL,
     signal.SIGUSR1: signal.SIG_DFL,
 }
-"""Python's defaults."""
+"""Python's default handlers of these signals."""
 _ARG_START = 45  # indices of fields of /proc/self/stat, counted from the state
 _ARG_END = 46
 STARTS_MAX = 3
@@ -416,8 +416,9 @@ class ForkServer:
 
     Args:
         script: what the workers run.
-        extra_modules: to import besides those of the script, whatever variables they read or threads they start.
-        environment: of the workers, as far as it is known yet.
+        extra_modules: modules to import besides those of the script, whatever variables they read or threads they
+            start.
+        environment: the workers' environment, as far as it is known yet.
         output: a descriptor for what the imports print, in place of this process's streams.
     """
 

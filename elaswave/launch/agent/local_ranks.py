@@ -52,7 +52,7 @@ class LocalRanks:
     """All ranks of this node; iterating gives them in order.
 
     Attributes:
-        service: of this node; another one after the node has joined its job anew.
+        service: this node's service; another one after the node has joined its job anew.
         error_printer: shows each error of the script once.
     """
 

@@ -26,7 +26,7 @@ class MemoryGuard:
     `has_rank` tells from any thread whether the standby with a worker id has become a worker.
 
     Attributes:
-        are_workers_measured: all have trained, so they have about the size that they will keep.
+        are_workers_measured: all workers have trained, so they have about the size that they will keep.
     """
 
     def __init__(self, has_rank: Callable[[str], bool]) -> None:

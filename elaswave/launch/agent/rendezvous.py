@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 
 WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
 WORKERS = "ELASWAVE_WORKERS"
-"""For workers: how many workers the job starts with. Unlike WORLD_SIZE it is the same for workers that join later."""
+"""The environment variable that tells workers how many the job starts with. Unlike WORLD_SIZE it is the same for
+workers that join later."""
 POLL_S = 0.2
 SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
@@ -105,7 +106,7 @@ class ElasticRendezvous(RendezvousHandler):
     """An agent's side of the control plane, as a rendezvous handler of torchrun.
 
     Attributes:
-        local_world_size: workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
+        local_world_size: the number of workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
         is_leaving: SIGTERM arrived: this node leaves, and the job continues.
         is_supervised: torchrun's own agent runs the workers, and supervisors replace them.
         has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.

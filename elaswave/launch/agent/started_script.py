@@ -59,7 +59,7 @@ _USES_COMPILER = re.compile(
     rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
     rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard|deepspeed\.initialize)\b"
 )
-"""torch imports its compiler when something is compiled, but also when activations are recomputed, and for these."""
+"""Matches source code that makes torch import its compiler: compilation, recomputed activations, and these wrappers."""
 _PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
 _IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
@@ -100,7 +100,7 @@ class StartedScript:
     """The program of `python WORDS...` as it is now.
 
     Attributes:
-        is_known: it is a module, or a file that could be read; anything else is left to Python.
+        is_known: the program is a module, or a file that could be read; anything else is left to Python.
     """
 
     def __init__(self, words: Sequence[str]) -> None:

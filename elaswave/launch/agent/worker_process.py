@@ -85,8 +85,8 @@ class WorkerProcess(SubprocessHandler):
     """Starts a process with a new worker id.
 
     Args:
-        program: what it runs.
-        env: its variables, besides those of the agent.
+        program: the program that the process runs.
+        env: the process's environment variables, besides those of the agent.
         copy: the connection of an understudy's copy, which is adopted in place of a new process.
         options: the other arguments of torch's class.
     """

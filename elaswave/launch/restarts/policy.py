@@ -14,7 +14,7 @@ from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 FAILURES_MAX = 5  # a rank is given up after this many processes in a row that failed before they took part
 BACKOFF_S = 0.2
 BACKOFF_MAX_S = 10.0
-"""The delay after the second of them, which doubles with each further one, and its limit."""
+"""The delay after a rank's second failure in a row, which doubles with each further one, and its limit."""
 SAME_ERRORS_MAX = 3  # a script that keeps its processes ends after the same error this often, without progress between
 JOINED_S = 10.0  # where nobody tells who is a member, a process counts as one if it has lived for this long
 

@@ -70,9 +70,10 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
     """Enter the write sandbox: this process and its children change no existing file, but may create missing ones.
 
     Args:
-        job_paths: beginnings of the paths that elaswave itself writes.
-        began_file: nothing is created until this exists, as the first workers may not expect another process to do so.
-        timeout_s: how long to wait for it; after that, a new file gets a stand-in, too.
+        job_paths: prefixes of the paths that elaswave itself writes.
+        began_file: a file that must exist before anything is created, as the first workers may not expect another
+            process to create files.
+        timeout_s: how long to wait for that file; after that, a new file gets a stand-in, too.
     """
     global _is_sealed, _may_create_in_replay, _job_paths
     _is_sealed = True

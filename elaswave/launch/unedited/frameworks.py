@@ -101,13 +101,13 @@ ADAPTERS = {
     ),
     "lightning_fabric": Adapter(STANDALONE_LIGHTNING, internals.LIGHTNING_INTERNALS, ("Fabric.__init__",), STANDALONE),
 }
-"""By a framework's module. They are installed in this order."""
+"""The adapter for each framework's module. The adapters are installed in this order."""
 
 OWN_LOOPS = {
     "torchtitan.trainer": Adapter(f"{INTEGRATIONS}.torchtitan.trainer", internals.TORCHTITAN_INTERNALS),
     "nemo_automodel.recipes.llm.train_ft": Adapter(f"{INTEGRATIONS}.automodel.recipe", internals.AUTOMODEL_INTERNALS),
 }
-"""The same for frameworks that need no Accelerate, and see their launcher."""
+"""The adapters, by module, for frameworks that need no Accelerate, and see their launcher."""
 
 MODELS = "transformers.modeling_utils"
 PRETRAINED = f"{INTEGRATIONS}.sharding.pretrained"

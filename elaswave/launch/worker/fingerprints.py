@@ -12,7 +12,7 @@ from elaswave.launch.restarts.resumes import Fingerprint
 
 SAMPLES = 64  # values of each parameter
 UNREADABLE = (AttributeError, LookupError, RuntimeError, TypeError, ValueError)
-"""What unusual optimizers and tensors raise; reading them must not end a script."""
+"""The errors that unusual optimizers and tensors raise when they are read; reading them must not end a script."""
 VALUES_MAX = 200_000  # of a saved object, which may be a whole data set
 
 

@@ -18,7 +18,8 @@ from elaswave.launch.worker.exit_report import exit_with, is_worker, this_worker
 
 WAITS_EARLY = "ELASWAVE_STANDBY_WAITS_EARLY"  # set by an agent whose standby has failed without a GPU
 GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"
-"""Set with torchrun's `--virtual-local-rank`: the one GPU that each local rank sees, with commas between them."""
+"""The environment variable that lists, with commas, the one GPU that each local rank sees; it is set with torchrun's
+`--virtual-local-rank`."""
 NO_GPU = "999"  # hides all from the driver, while libraries that read the variable count one
 EXIT_TIMEOUT_S = 30.0  # for the process that had the GPU before
 
@@ -29,7 +30,7 @@ class GpuClaim:
     Attributes:
         is_exclusive: the script is to see one GPU.
         seen: the UUIDs that the driver shows, once the GPU is claimed.
-        index: of this worker's GPU among those.
+        index: the index of this worker's GPU in `seen`.
     """
 
     def __init__(self) -> None:

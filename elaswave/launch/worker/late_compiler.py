@@ -27,7 +27,8 @@ LATE_COMPILER = Patch(
 COMPILER = "torch._dynamo"
 OPTIMIZERS = "torch.optim"
 CACHED_CALLEE = "__dynamo_disable"
-"""Where the wrapper of a method keeps what it calls. If torch renames it, the compiler is imported as before."""
+"""The attribute in which a method's wrapper keeps its callee. If torch renames it, the compiler is imported as
+before."""
 STEP_WRAPPER = "_use_grad"  # the name of the wrapper of `step`, which also sets whether gradients are recorded
 
 

@@ -30,9 +30,11 @@ from elaswave.launch.worker.gpu_claim import GPUS_OF_RANKS, gpu_claim
 
 RUN_ID = "ELASWAVE_RUN_ID"
 BIND = "ELASWAVE_BIND"
-"""The address on which a worker listens for other workers: the node's own, configured or detected."""
+"""The environment variable with the address on which a worker listens for others: its node's, configured or
+detected."""
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
-"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it, or is 0 for all."""
+"""The environment variable that replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act
+on it, or is 0 for all workers."""
 SPARE_POLL_S = 1.0
 CLOSE_TIMEOUT_S = 1.0
 STACKS_EVERY_S = 1.0  # a worker that has reached no new point for this long publishes its stacks

@@ -45,12 +45,13 @@ WITHOUT_SETUP = (
 )
 
 FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")
-"""What these open on the main worker, the integrations open again in a survivor."""
+"""The packages that count as frameworks. What they open on the main worker, the integrations open again in a
+survivor."""
 PASSING_ON = (
     *("is_", "<lambda>", "__bool__", "claim", "note_answer"),
     *("process_index", "local_process_index", "global_rank", "local_rank"),
 )
-"""Beginnings of the names of their functions that only relay the question."""
+"""Name prefixes of the frameworks' functions that only relay the question whether this is the main worker."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -38,7 +38,7 @@ PAUSES_S = (0.5, 1.0, 2.0, 4.0, 8.0, 8.0, 8.0)  # for a replacement, one in each
 POLL_S = 0.05
 REPLACED_MARK = "replaced"
 EFFECTS = ("open", "socket.", "http.client.", "subprocess.", "os.system", "os.exec", "os.posix_spawn", "os.fork")
-"""Beginnings of the names of audit events, one of which precedes an upload."""
+"""Name prefixes of the audit events for files, sockets and new processes; one of them precedes any upload."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,7 +31,7 @@ _OF_ANY_JOB = (
     *("checkpoint.", "elasticity.", "run.", "snapshot.copies"),
     *("training.denormals", "training.device", "training.numerics", "training.seed", "training.threads"),
 )
-"""Beginnings of the keys that count for a script that has a loop of its own, or a framework's."""
+"""Prefixes of the settings that also apply to a script that has a loop of its own, or a framework's."""
 _SELDOM_OF_SCRIPTS = ("checkpoint.every_steps", "checkpoint.resume", "elasticity.", "training.numerics")
 
 

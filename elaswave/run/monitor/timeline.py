@@ -17,7 +17,7 @@ BACKWARD = "backward"
 WEIGHTS = "weights"
 SHARED = "shared"
 RECOVERY = "recovery"
-"""Kinds of blocks; `shared` is the end of a step, which all do together: reduction, vote, update, commit."""
+"""Kinds of blocks; `shared` is the end of a step, which all workers do together: reduction, vote, update, commit."""
 _COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)
 _SHOWN_SPANS = PHASES | frozenset(map(str, StepPart))
 

@@ -101,8 +101,9 @@ class Batches:
     Args:
         ends_with_data: the loop ends with one pass over iterable data, so every worker must see where that ends.
         keeps_loader_order: a stream has the batches that its loader yields, so it isn't read in lanes.
-        reordered: for an epoch, the loader whose order it has in place of the script's own, if any.
-        dataset_epoch: for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no call.
+        reordered: returns for an epoch the loader whose order it has in place of the script's own, if any.
+        dataset_epoch: returns for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no
+            call.
     """
 
     def __init__(

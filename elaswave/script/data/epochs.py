@@ -63,9 +63,10 @@ class Epochs:
         There the script may change the data.
 
         Args:
-            missing: returns the numbers of its remaining batches in this step.
+            missing: returns the numbers of the worker's remaining batches in this step.
             even_share: number of batches -> the worker's share of them, for later steps.
-            rechecked: a step and its number of batches -> those of others that the worker computes before its own.
+            rechecked: a step and its number of batches -> other workers' batches that this worker computes before its
+                own.
         """
         epoch, numbers = self.batches_of(step)
         _, number = position

@@ -44,7 +44,7 @@ UNREAD_STATE: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samp
 ENDED = "ended"  # in place of the state of a lane that doesn't start over
 NO_BATCH: Any = object()  # stands for a missing batch
 Upcoming = Callable[[BatchPosition], Iterator[BatchPosition]]
-"""Gives the batches that this worker will need after one, as far as that is known now."""
+"""A function that yields the batches that this worker will need after a given one, as far as they are known."""
 
 
 def no_batches_error(data: Any) -> ConfigError:
@@ -73,7 +73,7 @@ class Prefetcher:
     """Loads what a worker needs next, in advance.
 
     Args:
-        data: its `__getitems__` makes a batch of what `request_for` returns for a position.
+        data: the data set, whose `__getitems__` makes a batch of what `request_for` returns for a position.
         needs_new_processes: position -> whether to start the loader's processes anew there.
     """
 
@@ -419,7 +419,7 @@ class WholeStream(Stream):
 
     Args:
         set_epoch: called with the number of a pass before it begins.
-        resumable: has the loader's batches and a state, to be read in its place.
+        resumable: a reader with the loader's batches and a state, to be read in place of the loader.
     """
 
     def __init__(

@@ -54,7 +54,7 @@ class Admission:
     Attributes:
         ready_signals: by worker id, the receipt of a child's message that its subtree has replayed all it knows.
         lacks_values: this worker has joined while the others' scripts were in the midst of a step; see `pass_values`.
-        is_unreported: it has joined, and has not yet written the event of that.
+        is_unreported: this worker has joined, and has not yet written the event for that.
     """
 
     def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:

@@ -18,13 +18,15 @@ class BatchAssignment:
 
     Attributes:
         all_batches: numbers of all batches of the pass.
-        num_fillers: of those that follow in the last round, where ranks need each other; they count as nothing.
-        done: this worker's results by number.
+        num_fillers: the number of filler batches that follow in the last round, where ranks need each other; they count
+            as nothing.
+        done: this worker's results, by number of the batch.
         current: number of the batch that the script computes.
         counts: that batch is this worker's own.
-        partners: workers, neighbours by rank, that compute each layer together: a model-parallel group.
-        batches_at_once: different ones that such a group computes together.
-        pieces: into which it cuts the sequences of a batch; each has its own weight and logged numbers.
+        partners: the number of workers, neighbours by rank, that compute each layer together: a model-parallel group.
+        batches_at_once: the number of different batches that such a group computes together.
+        pieces: the number of pieces into which the group cuts the sequences of a batch; each has its own weight and
+            logged numbers.
     """
 
     partners = 1

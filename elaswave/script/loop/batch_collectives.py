@@ -34,9 +34,9 @@ class OpenBatch:
     """The batch that the script is computing, with the collectives that it has called so far.
 
     Attributes:
-        is_own: the other ranks need its values. Otherwise it repeats a batch, as for a check.
-        has_begun: the script has come to its work.
-        is_cut_short: it has left out its backward pass.
+        is_own: the other ranks need this batch's values. Otherwise it repeats a batch, as for a check.
+        has_begun: the script has come to the batch's work.
+        is_cut_short: the script has left out the batch's backward pass.
     """
 
     number: int

@@ -41,8 +41,9 @@ class FirstBatch(NamedTuple):
     """The buffer values that the first batch of a step has left, by number.
 
     Attributes:
-        buffers: those that are no statistics; the numbers behind these are of parameters that forward() updates.
-        attributes: for each of these buffers, those that the batch has set with it, see `caches`.
+        buffers: the buffers that are no statistics; the numbers after theirs belong to parameters that forward()
+            updates.
+        attributes: for each of these buffers, the attributes that the batch has set with it, see `caches`.
     """
 
     buffers: dict[int, torch.Tensor | None]
@@ -277,7 +278,7 @@ class Statistics:
 
     Attributes:
         total: fixed-point sums over the batches, (2, n) int64.
-        total_on_host: the same, once `pending_reads` are finished.
+        total_on_host: the host's copy of `total`, once `pending_reads` are finished.
         start_values: the values with which every batch starts.
     """
 

@@ -15,7 +15,7 @@ class RenormalizedEmbeddings:
     """The embeddings with `max_norm` in a loop's modules; see `state.max_norm`.
 
     Attributes:
-        row_counts: for each of them and each row, the number of this worker's batches that have renormalised it.
+        row_counts: for each embedding and each row, the number of this worker's batches that have renormalised the row.
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:

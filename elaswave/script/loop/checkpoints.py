@@ -173,7 +173,7 @@ class StateSaver:
     """Writes the unsharded state, which this worker has, to the job's checkpoints, and reads it to resume.
 
     Attributes:
-        informs_user: this worker tells the user for all from which one they resume.
+        informs_user: this worker tells the user, for all workers, from which checkpoint they resume.
         damage_of: checks a checkpoint that the run may resume from; it reads each only once.
     """
 

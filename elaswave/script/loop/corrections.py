@@ -58,19 +58,21 @@ class Corrections:
     """The framework's rules for one loop of an adapter, and how they differ from those of earlier releases.
 
     Attributes:
-        loader: of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
-        dataset_epoch: given an epoch of the job, what the `set_epoch` of that loader's data set gets; None if the
+        loader: the loader of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
+        dataset_epoch: returns for an epoch of the job what the `set_epoch` of that loader's data set gets; None if the
             framework doesn't call it.
-        changes: for the user, what this loop does differently since the revision `DATA`.
-        world_changes: the same since `WORLD`.
-        rank_changes: the same since `RANKS`.
-        workers: the world size that the script sees since then.
+        changes: texts for the user on what this loop does differently since the revision `DATA`.
+        world_changes: such texts for the revision `WORLD`.
+        rank_changes: such texts for the revision `RANKS`.
+        workers: the world size that the script sees since the revision `WORLD`.
         evaluates: the framework evaluates during this loop.
-        divides_more: it evaluates a stream or a sharded model, whose ranks have had shares since `COLLECTIVES`.
-        validates: that is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
-        ranks: each batch belongs to one of so many ranks, which adds up its own gradients as floats; 0: to none.
+        divides_more: the framework evaluates a stream or a sharded model, whose ranks have had shares since
+            `COLLECTIVES`.
+        validates: the evaluation is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
+        ranks: the number of ranks to which the batches belong, each of which adds up its own gradients as floats; 0 if
+            they belong to none.
         has_told_mode: the script, or a library of it, has read the `parallel_mode` of a Trainer with several ranks.
-        reordered: given a seed, a loader whose sampler replaces that of the script's; only its order is used.
+        reordered: returns for a seed a loader whose sampler replaces the script's; only its order is used.
     """
 
     loader: DataLoader | None = None

@@ -50,8 +50,8 @@ class DataFlow(RecordingMode):
     """Records one computation of a batch as a graph of torch's operations.
 
     Attributes:
-        gradients: in the order in which they have reached parameters.
-        reads: results that the script could see as numbers, by their digest.
+        gradients: the gradients, in the order in which they have reached parameters.
+        reads: the calls whose results the script could see as numbers, by the digest of the result.
     """
 
     supports_higher_order_operators = True  # such as flex attention

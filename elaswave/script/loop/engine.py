@@ -34,9 +34,9 @@ class LoopEngine(Engine):
 
     Attributes:
         computes_alone: this worker needs no other one to compute a batch.
-        ends_unsharded: after the training the script has whole weights, which no successor of the main worker gets.
+        ends_unsharded: after the training the script has unsharded weights, which no successor of the main worker gets.
         num_shared: number of kept objects that are the same on all workers.
-        on_stop: see `Job.on_stop`.
+        on_stop: the script's function that saves at a stop; see `Job.on_stop`.
         stop_advice: how to go on, once the state was saved at a stop.
     """
 

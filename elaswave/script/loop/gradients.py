@@ -32,7 +32,7 @@ class Gradients:
 
     Attributes:
         is_proven: a batch that was computed twice has given the same gradients.
-        is_first_of_proof: the script computes it for the first time.
+        is_first_of_proof: the script computes the batch of that determinism check for the first time.
         carried_values: paths of the script's values that this batch has changed again the second time.
     """
 

@@ -29,7 +29,7 @@ class SuccessorRole:
 
     Attributes:
         is_main: the script runs with the survivors' state, and for real.
-        has_taken_over: it has done so before, and is not sealed any more.
+        has_taken_over: the script has run so before, and has left the write sandbox.
     """
 
     def __init__(self) -> None:
@@ -50,8 +50,9 @@ class Request(NamedTuple):
     """Asks the successor to run the script up to where the survivor is.
 
     Attributes:
-        journal: all its lines.
-        events: of the line that isn't complete yet, as JSON; None between two steps, where it can join.
+        journal: all lines of the journal.
+        events: the events of the line that isn't complete yet, as JSON; None between two steps, where the successor can
+            join.
         state: name of the file with the survivor's state at `point`; from there on the successor is the main worker.
     """
 
@@ -65,8 +66,8 @@ class Answer(NamedTuple):
     """The successor's reply to a request, when it has come as far as it can.
 
     Attributes:
-        result: of the `job.on_main` in which it waits, if it does: the value, and the error.
-        has_ended: it has run the script to its end.
+        result: the value and the error of the `job.on_main` in which the successor waits, if it does.
+        has_ended: the successor has run the script to its end.
     """
 
     result: list[Any] | None

@@ -34,7 +34,7 @@ class Kernels:
     """Chooses a run's deterministic attention, and warns of its cost and of operations that aren't deterministic.
 
     Attributes:
-        attention: the run's implementation, such as FA3; empty for torch's or the script's own.
+        attention: the run's implementation of attention, such as FA3; empty for torch's or the script's own.
     """
 
     def __init__(

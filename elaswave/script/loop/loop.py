@@ -93,13 +93,15 @@ class Loop:
     """One worker's part of the training loops of a script.
 
     Attributes:
-        older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
+        older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
+            unknown.
         after_handover: called in the main worker's successor, when it has loaded the state in the midst of a step.
-        corrections: an adapter sets them before each of its loops.
+        corrections: the framework's rules for the loop; an adapter sets them before each of its loops.
         has_zero: the script has asked its framework for ZeRO.
-        checkpoint_state: of the checkpoint that a founder has read, until the loop has begun that it belongs to.
-        inherited_script_state: what that checkpoint has of the script's own values, for as long.
-        present_step: the one that the script has got, until it is committed.
+        checkpoint_state: the state in the checkpoint that an initial worker has read, until the loop that it belongs to
+            has begun.
+        inherited_script_state: the script's own values in that checkpoint, kept for as long.
+        present_step: the step that the script has got, until it is committed.
         status: where this worker is; parts that need little else get it in place of the loop.
         may_run_ahead: a step may be offered before the last one counts, which is then offered again after a failure.
     """

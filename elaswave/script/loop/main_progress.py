@@ -20,7 +20,8 @@ HEARTBEAT_TAG = 0x5A0D  # the sender waits, too, and will pass the answer on
 ANSWER_TAGS = (JOINT_TAG, REACHED_TAG)  # in this order, so that nobody is released past a joint task
 
 SILENCE_S = 20.0
-"""A neighbour that doesn't ask may be blocked outside of the mesh. After so long, a worker asks the main one itself."""
+"""Seconds of silence after which a worker asks the main worker itself: a neighbour that doesn't ask may be blocked
+outside of the mesh."""
 HEARTBEATS_PER_SILENCE = 4
 
 _heartbeats = itertools.count()

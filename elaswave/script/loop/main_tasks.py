@@ -66,8 +66,8 @@ class JointTask:
     All workers create these objects in the same order.
 
     Attributes:
-        name: of the call, for messages.
-        assist: what the others do if only the main worker calls it.
+        name: the name of the call, for messages.
+        assist: the function that the other workers run if only the main worker makes the call.
     """
 
     name: str

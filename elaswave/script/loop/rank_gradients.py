@@ -12,7 +12,7 @@ class RankGradients:
     Between two backward passes it is set aside, where no `zero_grad` of the script finds it.
 
     Attributes:
-        weight: that of the rank's first batch with one; the sum is in units of it.
+        weight: the weight of the rank's first batch that has one; the sum is in units of it.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:

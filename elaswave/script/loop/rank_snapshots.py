@@ -49,8 +49,8 @@ class SafePoint(NamedTuple):
     """A meeting at which all ranks have left their variables, so that a replacement can go on from it.
 
     Attributes:
-        serial: the same on all ranks, and larger for a later one.
-        place: in the journal, before the meeting's event; see `Replay.place`.
+        serial: the point's number: the same on all ranks, and larger for a later point.
+        place: the position in the journal before the meeting's event; see `Replay.place`.
     """
 
     serial: Sequence[int]
@@ -62,9 +62,9 @@ class Pending(NamedTuple):
     """What was sent and received at a meeting that not all may have come to.
 
     Attributes:
-        ranks: those of the senders among the neighbours.
-        rows: of all members; empty until they have come.
-        large_notes: by place.
+        ranks: the ranks of the neighbours that send to this worker.
+        rows: the rows that all members have contributed to the meeting; empty until they have come.
+        large_notes: the received notes that were too large for a row, by the sender's place in the group.
     """
 
     point: SafePoint
@@ -80,11 +80,11 @@ class RankSnapshots:
     """Holds this rank's and its neighbours' variables at the last safe point, and the collectives' results since.
 
     Attributes:
-        point: None before the first.
-        results: of the collectives outside of batches since then; None if they were too large to be kept.
-        norms: that the framework's clipping has returned since then, each with its call site.
+        point: the last safe point; None before the first.
+        results: the results of the collectives outside of batches since then; None if they were too large to be kept.
+        norms: the norms that the framework's clipping has returned since then, each with its call site.
         differing: paths in which this rank and a neighbour have ever differed.
-        for_checkpoint: by rank, encoded: what the next checkpoint stores, or what the loaded one had.
+        for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
     """
 
     schedules: Schedules

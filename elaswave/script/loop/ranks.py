@@ -45,8 +45,9 @@ class Mode(NamedTuple):
     """Whether the script's ranks are real, with one worker each, or imitated.
 
     Attributes:
-        version: grows with each change; after a failure, the newest one that a survivor knows holds for all.
-        main_rank: in the view, of the worker that is the script's rank 0; None while ranks are imitated.
+        version: a number that grows with each change; after a failure, the newest mode that a survivor knows holds for
+            all.
+        main_rank: the rank in the view of the worker that is the script's rank 0; None while ranks are imitated.
     """
 
     version: int = 0

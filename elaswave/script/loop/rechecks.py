@@ -38,10 +38,10 @@ class Rechecks:
     """Decides which batches of others this worker computes again, and compares all workers' results.
 
     Attributes:
-        pending: what this worker has still to compute before its own batches.
-        num_compared: batches of the present step whose results were compared.
-        can_be_served: whether one worker can compute a batch of a sharded model while the others only send their
-            shards.
+        pending: the rechecks that this worker has still to compute before its own batches.
+        num_compared: the number of batches of the present step whose results were compared.
+        can_be_served: returns whether one worker can compute a batch of a sharded model while the others only send
+            their shards.
         checker: the index of that worker, if the present pass has such a check.
         is_hurried: the present step is offered again after a failure, as all workers know.
     """

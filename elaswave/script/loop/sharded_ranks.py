@@ -54,9 +54,9 @@ class ShardedRanks:
 
     Attributes:
         had_all: the present or last step has had a worker for each rank.
-        feeding_ids: of the iterators through which the script's loop gets its batches.
-        interruption: of the last step that a failure has hit, if the script can't repeat it.
-        is_script_ahead: of the safe point, from which the job's last checkpoint is to go on.
+        feeding_ids: ids of the iterators through which the script's loop gets its batches.
+        interruption: the last step that a failure has hit, with the reason, if the script can't repeat it.
+        is_script_ahead: the script is beyond the safe point from which the job's last checkpoint is to go on.
     """
 
     def __init__(self, loop: "Loop") -> None:

@@ -37,7 +37,7 @@ class SharedBatches:
     """Batches of which every worker computes a part, with means and sums of logged numbers.
 
     Attributes:
-        means: over all batches, by name.
+        means: the means over all batches, by name.
         totals: sums over all batches, by name.
         collected: after the loop, the values given to `collect`, in order of batch, on every worker.
     """

@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
 INHERITED += ("ranks", "of_first_rank", "framework_ranks", "lacks_variables")
 INHERITED += ("of_main", "written")
-"""What a checkpoint says of the script; older ones lack some. `next_step` is a file of its own, see `verification`."""
+"""The entries of a checkpoint that describe the script; older checkpoints lack some. `next_step` is a file of its own,
+see `verification`."""
 LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resumed run has only what its replay makes"
 RESUMES_TWICE = (
     "the script has opened {path}, which the run of this checkpoint has written. If it resumes from there and leaves "

@@ -27,21 +27,24 @@ class LoopStatus:
 
     Attributes:
         index: number of the loop that the script is in, from 0.
-        first_index: of the script's first loop; later than 0 if it has loaded a checkpoint, or `has_skipped_epochs`.
-        main_id: of the main worker, until it fails; then of the survivor that leads, until a successor has joined.
-        is_founder: this is an initial worker: none had a state when it began, and its loop has not begun yet.
-        weight_digests: has the digest of all weights after the last step, if they were compared.
+        first_index: the index of the script's first loop; later than 0 if it has loaded a checkpoint, or
+            `has_skipped_epochs`.
+        main_id: the id of the main worker, until it fails; then of the survivor that leads, until a successor has
+            joined.
+        is_founder: this is an initial worker: no worker had a state when it began, and its loop has not begun yet.
+        weight_digests: the digests of all weights after the last step, if they were compared.
         is_left: the script has left its loop within the present step.
-        is_behind_loop: it had gone on from there when the last step was committed.
+        is_behind_loop: the script had gone on beyond its loop when the last step was committed.
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member has failed in this step, which will be offered again; nothing counts until then.
         is_recomputing: the present or next step is offered again after a failure; all workers have run its code to its
             end.
-        is_silent: so no worker is told that it is the main one.
-        has_asked_for_main: the script has asked that in the present step.
+        is_silent: no worker is told that it is the main one, as the step is recomputed.
+        has_asked_for_main: the script has asked in the present step whether this is the main worker.
         is_computing: the script is in the loop over a step's batches.
         open_batch: the number in its step of the batch that the script has got, if any.
-        cursor: only the loop changes it; others call `Loop.move_to`.
+        cursor: the values that decide the next step's samples and random numbers; only the loop changes them, and
+            others call `Loop.move_to`.
     """
 
     def __init__(self, member: Member, workers: ActiveWorkers, replay: Replay) -> None:

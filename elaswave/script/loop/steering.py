@@ -36,7 +36,7 @@ class Site:
 
     Attributes:
         escape: where the script does more with the result than to log it; empty if it doesn't.
-        visits: with all ranks.
+        visits: how often the script has come here with all ranks.
     """
 
     call: str
@@ -53,9 +53,9 @@ class Steering:
 
     Attributes:
         obstacle: why the training must not go on without a rank, as all workers have learned between two steps.
-        finding: the same, as this worker has found it.
-        is_monitored: whether the framework acts on a metric that the script has logged.
-        monitors_metric_object: it acts on one that gathers its own states, as those of torchmetrics do.
+        finding: such a reason, as this worker has found it.
+        is_monitored: returns whether the framework acts on a metric that the script has logged.
+        monitors_metric_object: the framework acts on a metric that gathers its own states, as those of torchmetrics do.
     """
 
     def __init__(self, loop: "Loop") -> None:

@@ -61,8 +61,8 @@ class Step(SharedBatches):
     all-reduced when that loop ends. Another loop over the same step is another pass, as for a second optimizer.
 
     Attributes:
-        number: from 1, counted over all loops of the job.
-        epoch: from 0 in each loop.
+        number: the step's number, from 1, counted over all loops of the job.
+        epoch: the step's epoch, from 0 in each loop.
         ends_epoch: whether it is the last step of its epoch.
         batches: the indices of its batches in the epoch.
         whole: whether all batches of the last pass were computed.

@@ -54,7 +54,7 @@ class Leader:
     """The side of the survivor that leads while there is no main worker.
 
     Attributes:
-        has_successor_ended: it has run the rest of the script, so nothing is left to do for a main worker.
+        has_successor_ended: the successor has run the rest of the script, so nothing is left to do for a main worker.
     """
 
     def __init__(self) -> None:
@@ -173,7 +173,7 @@ class Successor(SuccessorRole):
     """The side of the successor, until it has joined.
 
     Attributes:
-        result: of the `job.on_main` in which it waits for the others.
+        result: the result of the `job.on_main` in which the successor waits for the others.
     """
 
     def __init__(self) -> None:

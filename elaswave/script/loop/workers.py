@@ -43,12 +43,12 @@ class ActiveWorkers:
     """The members that have the state, as one of all members knows them.
 
     Attributes:
-        ids: of their workers, see `in_order`.
+        ids: the worker ids of these members, see `in_order`.
         has_state: this worker is one of them.
-        agreements: number of those that this worker has passed.
-        agreements_at_joining: that the others had passed when this member got the state.
-        all_begin: no member had a state that outlives a loss, so that new workers begin together with the others.
-        bytes_received: of the state, since this worker has entered its view.
+        agreements: the number of agreements that this worker has passed.
+        agreements_at_joining: the number of agreements that the others had passed when this member got the state.
+        all_begin: no member had a state that outlives a failure, so that new workers begin together with the others.
+        bytes_received: bytes of state received since this worker has entered its view.
     """
 
     def __init__(self, member: Member, known: KnownWorkers, abandon_step: Callable[[], bool]) -> None:

@@ -50,9 +50,9 @@ class RankCatchUp:
 
     Attributes:
         is_announced: the others wait for this process, and it knows their events.
-        is_for_real: it has passed the safe point, and has not joined yet.
-        wants_values: it is at the safe point.
-        is_behind: it has joined, and has still to begin the pass in which the others wait.
+        is_for_real: this process has passed the safe point, and has not joined yet.
+        wants_values: this process is at the safe point.
+        is_behind: this process has joined, and has still to begin the pass in which the others wait.
     """
 
     def __init__(self, loop: "Loop") -> None:

@@ -99,9 +99,10 @@ class Replay:
         was_resumed: this worker has read the checkpoint that its training resumes from, or has got all of it.
         is_resuming: this worker replays the steps before that checkpoint, or has not committed a step since.
         has_inherited: the journal has lines of the run that wrote the checkpoint.
-        mode: of this process's replay; chosen when it gets its first lines.
-        num_skipped: steps that its replay has skipped.
-        once_samples: those of all lines that were written or read, also of lines that were passed over.
+        mode: the mode of this process's replay; chosen when it gets its first lines.
+        num_skipped: the number of steps that its replay has skipped.
+        once_samples: by key, the samples of `step.once` results in all lines that were written or read, also in lines
+            that were passed over.
     """
 
     _workers: ActiveWorkers | None = None

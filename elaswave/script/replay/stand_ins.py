@@ -33,7 +33,7 @@ class CountingProbe:
     """Finds out whether a loop counts in any object that the script fills; that takes too long for every step.
 
     Args:
-        script_objects: gives these objects.
+        script_objects: yields the objects that the script fills.
     """
 
     def __init__(self, script_objects: Callable[[], Iterator[Reached]]) -> None:

@@ -44,7 +44,7 @@ class Verification:
     """Writes the digest of the step after each checkpoint, and compares a resumed run's first step with it.
 
     Attributes:
-        reference: what the next step must give; all workers of a resumed run have it.
+        reference: the result that the next step must give; all workers of a resumed run have it.
     """
 
     def __init__(

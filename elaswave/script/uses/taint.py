@@ -79,7 +79,7 @@ class Flow:
 
     Attributes:
         holders: names of the objects that take in a tainted value. These count as tainted from their creation on.
-        written_parameters: those that the source overwrites in place.
+        written_parameters: the function's parameters that the source overwrites in place.
     """
 
     def __init__(

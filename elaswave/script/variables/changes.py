@@ -96,11 +96,11 @@ class Changes:
     """What the script of one worker has changed since its first loop began; it outlasts the script's trainings.
 
     Attributes:
-        skipped_paths: those that have changed in steps which a replay skips. They are always sent and stored: one that
-            has returned to its first value, such as a patience of 0, is another after the replay of the first step.
-        changed_elsewhere: those that have changed in the workers, or the run, from which this one has got its values.
-            An object in which a number, an array or a list has changed is among them.
-        resumed_arrays: paths of those that a checkpoint has given, until a step can show which are too large.
+        skipped_paths: paths that have changed in steps which a replay skips. They are always sent and stored: a value
+            that has returned to its first one, such as a patience of 0, is another after the replay of the first step.
+        changed_elsewhere: paths that have changed in the workers, or the run, from which this worker has got its
+            values. An object in which a number, an array or a list has changed is among them.
+        resumed_arrays: paths of the arrays that a checkpoint has given, until a step can show which are too large.
     """
 
     def __init__(self, setting: ScriptState) -> None:

@@ -12,14 +12,14 @@ UNDONE_MAX = 2  # steps that a sharded job may repeat after their reduction
 EMPTY_TEXTS = frozenset({"0", "0.0", "false", "null"})
 Changed = Mapping[str, Change | None]
 Resets = Mapping[str, Change | None]
-"""By path, what code outside of batches has made of a value: the empty one, or None for any other."""
+"""By path, the value that code outside of batches has set, if it is empty or zero; None for any other value."""
 
 
 class RankHistory:
     """A rank's variables, with the changes of the last steps kept apart, as these steps may be undone.
 
     Attributes:
-        is_outdated: its rank has computed a later step, and left no note.
+        is_outdated: the rank has computed a later step, and left no note.
     """
 
     def __init__(self, data: bytes, step: int) -> None:
@@ -58,9 +58,9 @@ class FailedRank:
     """The variables of a rank without a worker, as they would be if it still ran, and got no batches.
 
     Attributes:
-        rank: in the view.
-        step: the last one whose batches it has computed.
-        followed_step: the last one after which the survivors' code was followed.
+        rank: the rank in the view.
+        step: the last step whose batches the rank has computed.
+        followed_step: the last step after which the survivors' code was followed.
         outdated: paths that the survivors' code has changed in a way that can't be repeated here.
     """
 

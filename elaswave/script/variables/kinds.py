@@ -17,7 +17,7 @@ OF_PROCESS = (
     *("torch.cuda.streams", "torch.Stream", "torch.Event", "torch.profiler", "torch._C._profiler"),
     *("pandas._libs.internals.BlockValuesRefs", "pandas._libs.index."),  # caches, which reading changes
 )
-"""Beginnings of the names of types of which one object serves a training as well as another."""
+"""Name prefixes of the types that belong to the process: one object of them serves a training as well as another."""
 INERT = (
     *OF_PROCESS,
     # parts of the interpreter
@@ -33,10 +33,10 @@ INERT = (
     *("numpy._ArrayFunctionDispatcher", "torch.layout", "torch.memory_format", "torch.finfo", "torch.iinfo"),
     *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
 )
-"""The same for types on whose inner state a training doesn't depend: it only counts which object it is."""
+"""Name prefixes of the types on whose inner state a training doesn't depend: only the object's identity counts."""
 FRAMEWORKS = ("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm.")
 FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
-"""Beginnings of the modules whose objects a framework's integration restores from the state that it keeps."""
+"""Name prefixes of the modules whose objects a framework's integration restores from the state that it keeps."""
 
 
 @cache

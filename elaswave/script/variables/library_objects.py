@@ -30,9 +30,9 @@ MACHINERY = (
     *("datasets.", "fsspec.", "omegaconf.", "argparse.", "pathlib.", "matplotlib."),
     *("contextlib._", "warnings.", "_weakrefset.", "_frozen_importlib", "__future__."),
 )
-"""Beginnings of the names of types that hold nothing of a rank's own."""
+"""Name prefixes of the types that hold no state of a rank's own."""
 VALUES = ("torch.distributions.", "decimal.")
-"""Exceptions from `MACHINERY`."""
+"""Name prefixes of the types that do hold a rank's values, although `MACHINERY` matches them."""
 RESOURCES = ("multiprocessing.", "asyncio.", "concurrent.", "tempfile.", "mmap.", "sqlite3.", "_queue.")
 
 

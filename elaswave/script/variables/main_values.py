@@ -35,7 +35,7 @@ class MainValues:
 
     Args:
         roots: modules and running functions, also those of libraries.
-        kept_ids: of the objects whose contents all workers have.
+        kept_ids: returns the ids of the objects whose contents all workers have.
         tells: whether this is the worker that names what is too large.
     """
 

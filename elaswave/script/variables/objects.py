@@ -46,7 +46,8 @@ ARRAYS = (torch.Tensor, np.ndarray)
 LOCKS = (type(threading.Lock()), type(threading.RLock()))
 SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
 SYSTEM_RESOURCES += LOCKS
-"""An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
+"""Types of operating-system resources. An object that holds one belongs to its process: its numbers are descriptors,
+process ids and positions."""
 DISPLAYS = ("lightning.pytorch.callbacks.progress", "pytorch_lightning.callbacks.progress", "rich.")
 """Modules of progress bars. With the number of its task but without the task, a bar fails; with neither, it works."""
 
@@ -303,11 +304,11 @@ def walk(
 
     Args:
         parts_left: how many parts are looked at in all.
-        left_out: ids of objects.
+        left_out: ids of the objects to skip.
         is_entered: whether to go on through the parts of an object.
         is_early: whether to follow a root's variable of this path before the others. Those of the loop over batches
             lead to other objects in each worker, so an object should not be known by them.
-        on_skipped: gets the objects of libraries that hold one of `SYSTEM_RESOURCES`.
+        on_skipped: a callback that gets the objects of libraries that hold one of `SYSTEM_RESOURCES`.
     """
     seen = dict.fromkeys(left_out)  # holds the objects, so that no id is used again
     early = deque(roots.items())

@@ -38,10 +38,11 @@ class Script:
 
     Attributes:
         is_explicit: no frame of the script is read.
-        loader: of the present loop.
-        visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
-            workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
-        shown_rows: numbers of such rows of which it has seen a batch in this step.
+        loader: the loader of the present loop.
+        visible_every: a script that gets a step's batches one by one sees only one in each row of this many batches, as
+            many as all workers had at the start: so it counts the same on each worker, also when others are lost. 0: it
+            sees all.
+        shown_rows: numbers of the rows of which the script has seen a batch in this step.
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
     """
 

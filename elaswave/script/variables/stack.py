@@ -63,8 +63,8 @@ class Stacks(NamedTuple):
     """What all running functions of the script and its libraries hold beside their variables, the outermost last.
 
     Attributes:
-        layout: their instructions, and all about their counters but the positions.
-        others: what is no counter.
+        layout: the functions' present instructions, and all about their counters but the positions.
+        others: the values that are not counters.
     """
 
     layout: list[Any]

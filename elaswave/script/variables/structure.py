@@ -37,7 +37,7 @@ Seen = dict[int, tuple[Any, int]]  # by id, the objects that were read, and how 
 
 DATA_CONTAINERS = frozenset({list, tuple, dict, OrderedDict, deque, set, frozenset, Counter, defaultdict})
 READABLE_IN_MEMORY = ("builtins", "itertools", "_collections", "collections", "_io", "pandas._libs")
-"""Beginnings of the modules whose types in C have all their state in their fields, or in what they refer to."""
+"""Name prefixes of the modules whose types in C have all their state in their fields, or in what they refer to."""
 LOADING = (DataLoader, Sampler)
 METHODS = "methods of classes"
 MODULES = "the modules of the model, or their hooks"
@@ -53,8 +53,8 @@ def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_fram
     """Return what must be equal at two moments, if setting values alone is to lead from the first to the second.
 
     Args:
-        models: those that are kept. The walk may end before it has seen all modules of a large one.
-        has_framework: one runs the loop, and its own objects are left out.
+        models: the kept models. The walk may end before it has seen all modules of a large one.
+        has_framework: a framework runs the loop, and its own objects are left out.
     """
     by_path = present.by_path
     first_paths = {

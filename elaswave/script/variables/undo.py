@@ -33,7 +33,8 @@ from elaswave.state.mapped_tensors import have_same_bytes
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
-"""For the other objects of libraries, see `library_objects`."""
+"""Types of libraries whose objects a script fills with its own values. For other library objects, see
+`library_objects`."""
 
 
 def belongs_to_script(thing: Any) -> bool:
@@ -74,8 +75,8 @@ class Undo:
     """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it.
 
     Args:
-        left_out: ids of objects.
-        has_training_state: also the objects of libraries for which `is_training_state` holds.
+        left_out: ids of the objects to skip.
+        has_training_state: also include the objects of libraries for which `is_training_state` holds.
     """
 
     def __init__(

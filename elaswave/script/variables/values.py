@@ -60,10 +60,10 @@ class Values:
     its parts have theirs. A long container of simple values is one value.
 
     Args:
-        left_out: ids of objects.
-        read_max: of a larger tensor or array, only a sample is read.
-        reads_optimizers: without this, the digest of an optimizer never changes.
-        reads_results: also of tensors that are part of a graph, such as the outputs of a model.
+        left_out: ids of the objects to skip.
+        read_max: the size above which only a sample of a tensor or array is read.
+        reads_optimizers: whether to read optimizers' states; without this, the digest of an optimizer never changes.
+        reads_results: whether to read tensors that are part of a graph, too, such as the outputs of a model.
     """
 
     def __init__(

@@ -55,16 +55,16 @@ class Manifest:
     """Description of a whole state: a JSON file beside the tensors. A folder with this file is complete.
 
     Attributes:
-        digest: of the whole state, 16 hexadecimal digits, as announced at the commit.
+        digest: the digest of the whole state, 16 hexadecimal digits, as announced at the commit.
         num_parts: number of files with tensors, one per worker at that time.
-        scalars: state of the optimizer that is not per element; of a loop, the seed that its data depend on.
+        scalars: state of the optimizer that is not per element; for a loop, the seed that its data depend on.
         corpus: identity of the data.
-        versions: of software that changes bits, such as torch.
+        versions: the versions of software that changes bits, such as torch.
         run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
         made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
         rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
-        attempt: names the one save that all its files are of.
+        attempt: the name of the one save that all the checkpoint's files come from.
     """
 
     step: int
@@ -335,7 +335,7 @@ def _list_of_training(parent: Path, number: int) -> list[Path]:
 
 
 DamageCheck = Callable[[Path], str]
-"""Says what is wrong with a checkpoint; empty if nothing is."""
+"""A function that returns what is wrong with the checkpoint at a path; empty if nothing is."""
 
 
 def unchecked(_folder: Path) -> str:

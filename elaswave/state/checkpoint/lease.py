@@ -83,9 +83,9 @@ class Lease:
 
     Args:
         records: the folder with the files of all jobs.
-        job: letters and digits that no other job has.
-        pids: returns those of all workers, or none if they are on several machines.
-        on_wait: called with a message when it begins to watch another owner.
+        job: the job's id: letters and digits that no other job has.
+        pids: returns the process ids of all workers, or none if they are on several machines.
+        on_wait: called with a message when the lease begins to watch another owner.
     """
 
     def __init__(
@@ -218,7 +218,7 @@ class Lease:
 
 
 held: list[Lease] = []
-"""Those of this process. All code that publishes or deletes a checkpoint calls `confirm` right before."""
+"""The leases that this process holds. All code that publishes or deletes a checkpoint calls `confirm` right before."""
 
 
 def confirm(path: Path) -> None:

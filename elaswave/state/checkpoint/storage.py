@@ -19,7 +19,8 @@ from elaswave.state.checkpoint import remote
 TRIAL_PREFIX = ".elaswave-trial-"
 MOUNTS = Path("/proc/self/mounts")
 IMITATE_RENAMES = ("fuse.rclone", "fuse.s3fs")
-"""They copy a folder file by file, which no trial shows. rclone's cache may also lose what is written there next."""
+"""File systems that rename a folder by copying it file by file, which no trial shows. rclone's cache may also lose what
+is written there next."""
 VISIBLE_S = 240.0  # for a file to reach another node: mounts upload after the file is closed, and cache listings
 POLL_S = 0.25
 
@@ -28,9 +29,9 @@ class Abilities(NamedTuple):
     """The file operations that one node can do in one folder.
 
     Attributes:
-        problem: why it can't write there; empty if it can.
-        renames: it can rename a folder with files in it.
-        overwrites: it can replace the content of a file.
+        problem: why the node can't write there; empty if it can.
+        renames: the node can rename a folder with files in it.
+        overwrites: the node can replace the content of a file.
     """
 
     problem: str = ""

@@ -291,8 +291,8 @@ class CheckpointPart:
     """One worker's part of a checkpoint.
 
     Attributes:
-        writers: names the job, its view and its layout; only parts that agree in this ever meet.
-        buffers: constant ones, and `files` by name, are written with the first part.
+        writers: a name for the job, its view and its layout; only parts that agree in it ever meet.
+        buffers: the constant buffers; they, and `files` by name, are written with the first part.
     """
 
     index: int

@@ -23,7 +23,8 @@ from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.loops import WeighAll, weigh
 
 BLOCK = 1 << 16
-"""Positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level cache."""
+"""Number of positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level
+cache."""
 
 _MASK = (1 << 64) - 1
 
@@ -64,10 +65,10 @@ class Piece(NamedTuple):
     """The part of a tensor that goes into a digest; the tensor's memory is read as elements of `dtype`.
 
     Attributes:
-        key: of the digest to which it is added.
-        position: of its first element, among all of this `name`.
+        key: the key of the digest to which the piece is added.
+        position: the position of the piece's first element among all elements of this `name`.
         first: the number of that element in the tensor.
-        as_float32: the elements are rounded or widened to that first.
+        as_float32: the elements are rounded or widened to float32 first.
     """
 
     key: Hashable

@@ -35,7 +35,8 @@ ON_ACCELERATORS = ON_ANY_DEVICE | {
     *(f"aten::{name}" for name in _FORWARDS),
     *(f"torchvision::_{name}_backward" for name in _OF_TORCHVISION),
 }
-"""Those that some supported release refuses, with some arguments, before it has changed a tensor."""
+"""The operations to exempt on accelerators: some supported release refuses them, with some arguments, before it has
+changed a tensor."""
 REFUSALS = ("does not have a deterministic implementation", "deterministic backward")  # torch's, and flash-attn's
 
 
@@ -43,7 +44,8 @@ class Exemptions:
     """Wraps the operations that have no deterministic kernel, and repeats a refused call outside of the strict mode.
 
     Attributes:
-        on_use: gets the name of such an operation whenever it has run, and whether that was on an accelerator.
+        on_use: a callback that gets the name of such an operation whenever it has run, and whether that was on an
+            accelerator.
     """
 
     def __init__(self) -> None:

@@ -70,16 +70,17 @@ class OverlappedReduction:
     """The reduction of one step's gradients, bucket by bucket, while backward still runs.
 
     Args:
-        workers: a group; its mesh tells whether members are still the same.
-        buckets: see `buckets_of`.
-        divisor: of all means.
+        workers: the group that reduces; its mesh tells whether members are still the same.
+        buckets: the ranges of parameters that are reduced together; see `buckets_of`.
+        divisor: the divisor of all means.
         weigh: returns a gradient, times a weight, as it is reduced.
         reduce_bucket: reduces a bucket, given the weighted gradients of this worker's last batch.
-        stream: of the device, for the reduction; None for a thread.
+        stream: the device's stream for the reduction; None to reduce in a thread.
 
     Attributes:
         is_valid: no gradient has changed since its reduction began, as far as torch has counted changes.
-        has_unseen_change: one has changed nevertheless, as by `grad.data.mul_()`; perhaps still on a device.
+        has_unseen_change: a gradient has changed nevertheless, as by `grad.data.mul_()`; the flag may still be on a
+            device.
     """
 
     def __init__(

@@ -62,7 +62,7 @@ class Scaled:
     """The scales of a loop's sums, and how well the gradients of a step fit them; fast sums need none.
 
     Attributes:
-        exponents: per parameter, its gradients are multiplied by 2**exponent.
+        exponents: per parameter, the exponent of its scale: its gradients are multiplied by 2**exponent.
         largest: per parameter, the largest gradient of this worker's batches; complete when no reads are pending.
     """
 
@@ -189,7 +189,8 @@ FIRST = Scales(gradients={}, squares={})  # the scales at the start of every job
 
 COUNTS = 2  # integers in a vote that concern all parameters; each parameter has another one
 ENOUGH = 1 << 32
-"""Added to a parameter's integer by each member whose gradient is large enough; each that has one at all adds 1."""
+"""The number that a member adds to a parameter's integer in the vote if its gradient is large enough; each member that
+has a gradient at all adds 1."""
 
 
 def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:

@@ -67,8 +67,8 @@ class AdamW(torch.optim.Optimizer):
         """Update a shard of many parameters at once, without changing its input.
 
         Args:
-            before: input; the gradient may be fixed-point sums.
-            after: output; a gradient tensor there, if any, receives the scaled gradient.
+            before: the input shard; its gradient may be fixed-point sums.
+            after: the output shard; a gradient tensor there, if any, receives the scaled gradient.
             stretches: the elements of each parameter group, (s, 2) int64 begin and end, whose first parameter holds the
                 step count for all of it. One more entry, if there is one, has the elements of no group: they are copied
                 unchanged.

@@ -30,8 +30,9 @@ class Layout:
     The local order of a bucket is that of the flat buffer that its members reduce: its units, concatenated.
 
     Attributes:
-        chunk: shards begin at multiples of it inside a unit.
-        buckets: every unit is in exactly one, and is divided among its members.
+        chunk: the alignment of shards: inside a unit, they begin at multiples of this many elements.
+        buckets: groups of units with their members; every unit is in exactly one bucket, and is divided among its
+            members.
         shards: per member, its (start, stop) ranges in global flat order, ascending, not empty, each inside one unit.
     """
 

@@ -64,8 +64,8 @@ class ShardedOptimizer:
 
     Args:
         ranges: ascending global element ranges of the shard; all flat tensors here are in their order.
-        slots: two to work on, instead of new ones; `select` chooses the version to step from. If both are the same
-            slot, a step overwrites that version.
+        slots: two slots to work on, instead of new ones; `select` chooses the version to step from. If both are the
+            same slot, a step overwrites that version.
         allocate: (elements, dtype) -> zeroed memory.
 
     Attributes:
@@ -176,7 +176,7 @@ class ShardedOptimizer:
         """Compute the next version in the other slot, and return it; the committed version is unchanged.
 
         Args:
-            gradient: reduced, float32 or fixed-point sums; it is not changed.
+            gradient: the reduced gradient, as float32 or fixed-point sums; it is not changed.
             start: weights to start from in place of the committed ones.
         """
         source = self._slots[self._current]
@@ -304,7 +304,8 @@ class ShardedOptimizer:
 
 BLOCK = 1 << 20  # weights in one copy to the host
 Arrivals = list[tuple[int, torch.Event]]
-"""Number of weights on the host after each event; after the last one, all of the state is there."""
+"""The progress of a copy to the host: each event, with the number of weights that are there after it. After the last
+event, all of the state is there."""
 
 
 class DeviceOptimizer(ShardedOptimizer):

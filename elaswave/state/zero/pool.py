@@ -39,7 +39,7 @@ class ShardCopy:
     that way needs memory for one.
 
     Args:
-        rule: of the optimizer; without it, updates can't be applied.
+        rule: the optimizer's update rule; without it, updates can't be applied.
     """
 
     def __init__(
@@ -186,10 +186,10 @@ class CopyTransfer:
     """A version on its way to its holders, and versions of others on their way here.
 
     Attributes:
-        scale: of gradients, if updates are sent; None for whole states.
+        scale: the factor on the gradients, if updates are sent; None for whole states.
         payload: data to send once the host has it; None when sending has started.
-        arrived: event after which it is there; None if it already is.
-        exchange: carries it in place of the links.
+        arrived: the event after which the host has the payload; None if it has it already.
+        exchange: the exchange between devices that carries the update in place of the built-in transport.
         skipped: copies that have this version already.
     """
 
@@ -214,7 +214,7 @@ class Pool:
     Member i of `group` owns shard i; `make_copy` makes an empty copy of a shard.
 
     Attributes:
-        bytes_sent: so far.
+        bytes_sent: the bytes sent to holders of copies so far.
     """
 
     def __init__(

@@ -58,7 +58,7 @@ class Remap:
     """Carries out one worker's side of a plan of transfers.
 
     Args:
-        group: contains all workers of the plan; every member runs its part of it with equal options.
+        group: a group with all workers of the plan; every member runs its part of the plan with equal options.
         plan: where every element comes from: the result of `layout.route`, `supply` or `addends`.
         sources: what this worker has, such as old shards at the agreed version, by `Transfer.shard`; it must not change
             until everything has been sent.
@@ -68,7 +68,7 @@ class Remap:
             in the target count, so the plan must not contain them. Floats are added in the order in which the plan
             first names their sources.
         patient: let messages of other tags pass, see `Group.isend`.
-        tag: of the messages; must differ between concurrent plans.
+        tag: the tag of the messages; must differ between concurrent plans.
     """
 
     def __init__(

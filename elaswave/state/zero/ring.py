@@ -14,7 +14,8 @@ import numpy as np
 
 LOAD_MAX = 3  # limit for the copies that a member keeps, relative to an equal share ..
 SHARDS_MAX = 8
-"""... unless that is fewer than this: so a worker that is alone on its machine can keep the state of eight others."""
+"""The least limit for the copies that a member keeps, where `LOAD_MAX` would give a lower one: so a worker that is
+alone on its machine can keep the state of eight others."""
 
 STEPS_MAX = 64
 """Shifts are tried up to this many positions in either direction, and up to this many lengths of the longest arc."""

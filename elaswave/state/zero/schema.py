@@ -31,7 +31,7 @@ class Groups:
     """Parameter groups of a model.
 
     Attributes:
-        options: of each group; missing ones have the optimizer's default.
+        options: the options of each group; missing ones have the optimizer's default.
         frozen: ascending ranges of all elements in no group; they are frozen.
         is_custom: the user has chosen the groups; default groups are not stored in checkpoints.
     """
@@ -110,7 +110,8 @@ def make_groups(
 
 
 FRESH = "fresh"
-"""Scalar that is true until the first step: the optimizer has no state yet, whatever its tensors contain."""
+"""Name of the scalar that is true until the first step: the optimizer has no state yet, whatever its tensors
+contain."""
 MARK_PREFIX = "groups."  # prefix of scalars that identify the groups which a user has chosen
 
 

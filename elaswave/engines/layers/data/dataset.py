@@ -194,7 +194,7 @@ def _sample_format(data: Dataset) -> tuple[str, object]:
 
 
 SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
-"""By source: (config, number of the task) or (config) -> data."""
+"""The factory of each data source: (config, number of the task) or (config) -> data set."""
 
 
 def build_dataset(config: Config) -> Dataset:

@@ -13,7 +13,7 @@ def extract_column(files: Iterable[tuple[Path, Path]], column: str, target: Path
     """Write JSON lines that have only the wanted column; false if there is no row.
 
     Args:
-        files: each as the user has named it, and in UTF-8.
+        files: for each file, its path as the user has named it, and the path of its text in UTF-8.
 
     Raises:
         ConfigError: a row is no JSON object, or no row has the column.

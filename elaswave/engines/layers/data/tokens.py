@@ -126,7 +126,7 @@ HEADER_SEARCH_LINES = 20  # first lines in which the header is searched
 INTEGER = re.compile(r"\s*[+-]?\d+\s*")
 NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*")
 MISSING_MARKS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
-"""What programs write into columns of numbers where one is missing."""
+"""Texts that programs write into a column of numbers where a number is missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +134,8 @@ class TableColumn:
     """A column of a table in UTF-8, with any line ends.
 
     Attributes:
-        name: of the user's file, for messages; `file` may be a converted copy.
-        column: its title, matched without regard to case and outer spaces.
+        name: the name of the user's file, for messages; `file` may be a converted copy.
+        column: the column's title, matched without regard to case and outer spaces.
     """
 
     file: Path

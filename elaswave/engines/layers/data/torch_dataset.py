@@ -22,7 +22,7 @@ from elaswave.state.mapped_tensors import bytes_of
 T = TypeVar("T")
 Collate = Callable[[list[Any]], Any]
 SeedSample = Callable[[int], None]
-"""Called with a sample's place in the batch, before that sample is loaded: seeds the generators for it."""
+"""A function that seeds the generators for a sample before it is loaded, given the sample's place in the batch."""
 
 
 class SeededLoading:

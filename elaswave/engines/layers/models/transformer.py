@@ -102,9 +102,9 @@ class LayerSpec:
             seeded per layer, so that they are the same on every worker.
         ties: parameter name inside the layer -> key of a weight that several layers share. The first layer that names
             a key gives the initial value.
-        name: the prefix of its parameters' names; by default its number.
-        cost: of a forward pass, in multiplications per input row; in any unit if every layer has one. By default it is
-            estimated.
+        name: the prefix of the names of the layer's parameters; by default the layer's number.
+        cost: the cost of a forward pass, in multiplications per input row; in any unit if every layer has one. By
+            default it is estimated.
 
     Raises:
         ConfigError: the cost is not positive, or `build` is a layer instead of a function.

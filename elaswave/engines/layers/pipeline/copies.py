@@ -29,7 +29,8 @@ HOOKS = (
 
 
 ABSENT = "_elaswave_absent"
-"""Attribute of a listed module if this worker lacks some of its weights; a copy for computation doesn't have it."""
+"""Name of the attribute that marks a listed module of which this worker lacks some weights; a copy for computation
+doesn't have it."""
 
 
 class ListedLayer(NamedTuple):
@@ -167,7 +168,7 @@ class ListedModules:
 
     Attributes:
         originals: by layer, the modules that the script itself calls and saves.
-        loaded_weights: from `load_state_dict`, for layers without a module; by index of the parameter.
+        loaded_weights: the weights that `load_state_dict` gave for layers without a module, by index of the parameter.
     """
 
     def __init__(self, layers: Mapping[int, ListedLayer], names: Sequence[str]) -> None:

@@ -55,10 +55,10 @@ class DeviceMessages:
     """One member's messages in one attempt. Every call may raise PeerLost.
 
     Args:
-        transfers: in their order; may include those between other members.
-        group: carries the headers.
-        shift: of a process group with the same members.
-        interrupt: ends the attempt on all members, as that has failed.
+        transfers: the attempt's transfers in their order; may include those between other members.
+        group: the group that carries the headers.
+        shift: does the sends and receives of tensors, in a process group with the same members.
+        interrupt: ends the attempt on all members, when that process group has failed.
     """
 
     def __init__(

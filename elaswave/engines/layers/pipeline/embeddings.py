@@ -10,7 +10,7 @@ from elaswave.engines.layers.pipeline.table import Table
 from elaswave.state.max_norm import NormLimit, changed_rows, limit_of
 
 NoteRows = Callable[[nn.Parameter, torch.Tensor], None]
-"""Called with a parameter, and the rows that a micro-batch has renormalised, (rows,) bool."""
+"""A callback that gets a parameter, and the rows that a micro-batch has renormalised, (rows,) bool."""
 
 OPEN_CALLS = "_elaswave_limited"  # attribute of a listed module while it is being called
 

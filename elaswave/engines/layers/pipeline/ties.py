@@ -38,7 +38,8 @@ class TiedGradients:
 
     Attributes:
         uses: this leg's parameters that are tied, from the last layer to the first, each with its index in the table.
-        received_sizes: elements by index, of the parts that come from the next leg in one flat float32 tensor.
+        received_sizes: by index, the number of elements of each part that comes from the next leg in one flat float32
+            tensor.
     """
 
     def __init__(

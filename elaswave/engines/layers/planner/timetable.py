@@ -166,7 +166,8 @@ class PipelineSimulation:
 DIGITS = 24  # binary digits of the largest layer time. Times are integers, so that sums don't depend on their order.
 
 OpKind = Literal["F", "I", "W"]
-"""Forward; backward for inputs, which the previous worker waits for; backward for weights, which none waits for."""
+"""The kind of an operation: forward; backward for inputs, which the previous worker waits for; backward for weights,
+which none waits for."""
 
 KINDS: tuple[OpKind, ...] = ("F", "I", "W")
 

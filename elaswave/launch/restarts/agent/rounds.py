@@ -94,7 +94,7 @@ class Announcement:
 
 
 Nodes = Mapping[str, Announcement]
-"""By the id of each node, in the order of their ranks."""
+"""The announcement of each node by its id, in the order of the nodes' ranks."""
 
 
 def digest_of(nodes: Nodes) -> str:

@@ -34,7 +34,7 @@ ENTRIES_MAX = 1 << 18  # that one scan reports of a container
 QUIET_SCANS = 4  # without a change, before a branch is compared as a whole; each change that ends this doubles it
 QUIET_SCANS_MAX = 4_096
 MODULE_TABLES = frozenset(vars(nn.Module())) - {"_modules", "_parameters", "_buffers"}
-"""Hooks, and the mode, which follows from the line of the script."""
+"""A module's attributes that aren't watched: its hooks, and its mode, which follows from the line of the script."""
 NO_PARTS: Any = ()
 
 
@@ -46,12 +46,13 @@ class Holder(Node):
     Attributes:
         base: the built-in type of a container.
         is_inner_watched: false for a library's module whose layers hold nothing but kept tensors.
-        short_max: a container with more entries probably holds samples; a module's table of layers doesn't.
+        short_max: the most entries of a short container. One with more probably holds samples; a module's table of
+            layers doesn't.
         mask: which of `all_names` are watched, as `names`.
         reported: by step, the paths of the simple values that have records of their own.
         values: the entries, with `MISSING` for objects; the same for `keys`.
-        is_recorded: its record has all entries.
-        is_rewritten: entries before its end have changed, or their objects.
+        is_recorded: the holder's record has all entries.
+        is_rewritten: entries before the container's end have changed, or their objects.
         costly: by step, the last scan in which that part has cost much; None stands for the entries.
     """
 

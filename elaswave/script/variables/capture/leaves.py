@@ -42,10 +42,10 @@ class Array(Node):
     A tensor's version tells of most changes. Those through `.data`, and those of numpy, show only in the bytes.
 
     Attributes:
-        content: the bytes that it is known to have; of a large one, those of some elements.
-        probe: the oldest read from a device whose result it hasn't seen.
+        content: the bytes that the array is known to have; of a large one, those of some elements.
+        probe: the oldest read from a device whose result the node hasn't seen.
         memory: the address of `content`, if that is all of a tensor on the host, byte for byte.
-        hides_changes: it has changed without a new version, so each scan reads it.
+        hides_changes: the array has changed without a new version, so each scan reads it.
     """
 
     __slots__ = (

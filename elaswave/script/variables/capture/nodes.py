@@ -36,11 +36,12 @@ class Scan:
     """One pass over the tree of the script's variables, with the changes that it finds.
 
     Attributes:
-        changes: None for a path that has no value any more.
+        changes: the changes by path; None for a path that has no value any more.
         too_large: changed values that are left out, and whether each is lasting.
-        is_limited: whether it saves time. Otherwise it compares everything, and leaves out only what is too large.
+        is_limited: whether the scan saves time. Otherwise it compares everything, and leaves out only what is too
+            large.
         splits_dicts: whether a simple value in a short dict is also reported by its own path.
-        activity: counts all that it finds.
+        activity: a count of all that the scan finds.
     """
 
     def __init__(
@@ -99,8 +100,8 @@ class Node:
 
     Attributes:
         is_lasting: the object was there at the baseline, or has changed in place.
-        is_far: it lies in a long container, as a sample of a data set does.
-        is_given_up: it is too large, and is not looked at any more.
+        is_far: the object lies in a long container, as a sample of a data set does.
+        is_given_up: the object is too large, and is not looked at any more.
         library_object: the node of the outermost object of a library that it is, or is an inner part of.
     """
 

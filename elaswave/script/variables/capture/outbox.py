@@ -24,8 +24,8 @@ class Outbox:
     """Collects the changes of scans until the other workers are known to have them.
 
     Attributes:
-        committed: what the others have.
-        pending: what differs from that; None for a path that has no value any more.
+        committed: the values that the other workers have.
+        pending: by path, the changes since then; None for a path that has no value any more.
         left_out: paths of changed values that are too large, and whether each is lasting.
     """
 

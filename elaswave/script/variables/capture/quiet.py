@@ -16,7 +16,7 @@ class Level(NamedTuple):
     """The holders at one depth: objects, then dicts, then lists and tuples.
 
     Attributes:
-        mask: which of their parts are watched. The keys of the dicts follow all values.
+        mask: which of the holders' parts are watched. The keys of the dicts follow all values.
         picks: positions of the parts that are objects: the next level's holders, then `others`, then unwatched ones.
         others: nodes that compare their objects themselves.
     """

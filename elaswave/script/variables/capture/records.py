@@ -84,8 +84,8 @@ class Staged:
     """The bytes of a tensor on a device, which a read brings to the host.
 
     Attributes:
-        earlier: what it is expected to be, if the tensor is read only in case it has changed.
-        is_optional: `earlier` is its value at the baseline, which needs no record.
+        earlier: the expected bytes, if the tensor is read only in case it has changed.
+        is_optional: `earlier` is the tensor's value at the baseline, which needs no record.
     """
 
     __slots__ = ("__weakref__", "data", "earlier", "is_optional", "is_wanted", "size")
@@ -134,8 +134,8 @@ class Change(NamedTuple):
         address: as JSON, the root and the steps from there: names of attributes, and lists with the text of a key.
         is_lasting: the object was there at the baseline, or has changed in place. So it is restored in place.
         head: as JSON, the kind of value and all of it that is neither an entry nor the bytes of an array.
-        length: of a container.
-        entries: texts of those that have changed, by position. That of a dict has a line for the key.
+        length: the number of entries, if the value is a container.
+        entries: texts of the entries that have changed, by position. A dict's entry has a line for the key.
     """
 
     address: str

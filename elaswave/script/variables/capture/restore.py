@@ -36,7 +36,7 @@ class Restoration:
     """Sets this process's variables from a rank's records, in place where that is safe.
 
     Args:
-        watch: of this process, right after a scan without limits.
+        watch: this process's watch, right after a scan without limits.
         copies_passing_objects: a chosen path may refer to a passing object whose own path is not chosen. It then gets a
             copy of that, and not what this process has at the other path.
     """

@@ -50,7 +50,7 @@ class Watch:
     Its first scan is the baseline, which has no changes.
 
     Args:
-        is_selective: for one who takes only some changes. Each value in a short dict then has a record of its own, too,
+        is_selective: the caller takes only some changes. Each value in a short dict then has a record of its own, too,
             and no path refers to a passing object that an earlier scan has reported.
 
     Attributes:
