@@ -21,7 +21,10 @@ def get_handler() -> Callable[[Any], Any]:
 
 
 def _wrap_torch_backends() -> None:
-    """The patch of `launch/agent/standalone.py`: once torchrun has read `--standalone`, it calls nothing of ours."""
+    """Route torch's own backends through `launch/agent/standalone.py`, which declares this patch.
+
+    Once torchrun has read `--standalone`, it would call nothing of ours.
+    """
     from torch.distributed.elastic.rendezvous.api import rendezvous_handler_registry
 
     creators = getattr(rendezvous_handler_registry, "_registry", {})

@@ -79,7 +79,7 @@ def _site_path(path: str) -> str:
 
 
 def _with_site_links(path: str) -> tuple[str, list[str]]:
-    """The text of a page with its links as the site needs them, and the paths in the repository that they lead to."""
+    """Return a page's text with its links as the site needs them, and the repository's paths that they lead to."""
     targets = []
 
     def relink(match: re.Match[str]) -> str:

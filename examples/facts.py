@@ -36,7 +36,7 @@ def predict(model, tokenizer, prompts):
 
 @torch.no_grad()
 def report(when, model, tokenizer, answers):
-    """The held-out text is from Python's own documentation, by the Python Software Foundation."""
+    """Print what the model knows. The held-out text is Python's documentation, by the Python Software Foundation."""
     known = (predict(model, tokenizer, FACTS).argmax(1) == answers).sum()
     text = tokenizer(" ".join(topics["objects"].split()), return_tensors="pt").input_ids[:, : 16 * LENGTH]
     text = text.view(-1, LENGTH)

@@ -18,7 +18,7 @@ import elaswave as ew
 
 
 def record(pitches):
-    """(samples, 1, 256) noisy waves of tones that sound together, from their (samples, tones) semitones."""
+    """Return (samples, 1, 256) noisy waves of tones that sound together, from their (samples, tones) semitones."""
     speed = 0.5 * 2 ** (pitches / 12)
     phase, volume = 2 * math.pi * torch.rand(pitches.shape), 0.5 + torch.rand(pitches.shape)
     waves = volume[..., None] * torch.sin(speed[..., None] * torch.arange(256) + phase[..., None])

@@ -54,7 +54,7 @@ class Block(nn.Module):
 
 
 def evaluate(job, model, loader):
-    """The share of pictures that are named right; the workers share out the batches."""
+    """Return the share of pictures that are named right; the workers share out the batches."""
     model.eval()
     batches = job.share(loader)
     with torch.no_grad():

@@ -26,7 +26,7 @@ args = parser.parse_args()
 
 
 def post(path, request):
-    """A failed server has a minute to come back."""
+    """Send a request, and return the reply. A failed server has a minute to come back."""
     deadline = time.monotonic() + 60
     while True:
         try:
@@ -39,7 +39,7 @@ def post(path, request):
 
 
 def ask(prompts):
-    """Runs in the loader's process: a batch is the prompts with eight answers for each."""
+    """Return a batch: the prompts with eight answers for each. This runs in the loader's process."""
     reply = post("/generate", {"prompts": prompts, "count": 8})
     return {name: torch.tensor(value) for name, value in {"prompts": prompts, **reply}.items()}
 

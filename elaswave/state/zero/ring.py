@@ -12,7 +12,7 @@ from functools import lru_cache
 
 import numpy as np
 
-LOAD_MAX = 3  # limit for the copies that a member keeps, relative to an equal share ..
+LOAD_MAX = 3  # limit for the copies that a member keeps, relative to an equal share
 SHARDS_MAX = 8
 """The least limit for the copies that a member keeps, where `LOAD_MAX` would give a lower one: so a worker that is
 alone on its machine can keep the state of eight others."""
