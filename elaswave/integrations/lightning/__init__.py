@@ -128,7 +128,9 @@ def _count_of(devices: Any) -> int:
     """Return the number of devices in a `devices` argument; 1 for "auto"."""
     if isinstance(devices, list | tuple):
         return len(devices)
-    text = str(devices)
+    text = str(devices).strip()
+    if "," in text:  # the indices of GPUs, as a command line gives them
+        return len([index for index in text.split(",") if index.strip()])
     return int(text) if text.lstrip("-").isdecimal() else 1
 
 

@@ -138,6 +138,7 @@ def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch
         elastic_lightning.devices_of_worker(*given) for given in (("auto", 1), (1, 1), (8, 1), (4, 2), ([0, 1], 4))
     ]
     assert taken == ["auto", 1, "auto", "auto", "auto"]
+    assert [elastic_lightning.devices_of_worker(text, 4) for text in ("0,1", "2, 3,", " 2")] == ["auto"] * 3
     with pytest.raises(ConfigError, match=r"devices = 4: the job has 8 workers with a device each.*'auto'"):
         elastic_lightning.devices_of_worker(4, 1)
     assert elastic_lightning.elastic_strategy("ddp_find_unused_parameters_true") == elastic_lightning.NAME
