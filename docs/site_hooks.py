@@ -2,7 +2,7 @@
 
 Links in the sources are relative paths in the repository, so they work in a clone and on a code host as well. In the
 site, README.md is the home page, other Markdown files are pages, and any other file is shown as highlighted source.
-The addresses in moved.toml get pages that redirect.
+A page in moved.toml gets a page that redirects, and a page that has lost a section redirects its anchor.
 """
 
 import json
@@ -13,6 +13,8 @@ from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
+from mkdocs.structure.pages import Page
+from mkdocs.utils import get_relative_url
 
 ROOT = Path(__file__).parents[1]
 OUTSIDE = "repository"  # the site's folder for files outside of docs/
@@ -23,6 +25,9 @@ REDIRECT = """<!doctype html>
 <script>location.replace({sections}[location.hash] || "{target}")</script>
 <noscript><meta http-equiv="refresh" content="0; url={target}"></noscript>
 <p>This page has <a href="{target}">moved</a>.</p>
+"""
+REDIRECT_SECTIONS = """
+<script>{{ const target = {sections}[location.hash]; if (target) location.replace(target) }}</script>
 """
 
 
@@ -48,9 +53,18 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     return files
 
 
+def on_page_content(html: str, page: Page, **_: object) -> str:
+    sections = {}
+    for old, new in _moved().items():
+        path, _mark, anchor = old.partition("#")
+        if _site_path(posixpath.normpath(f"docs/{path}")) == page.file.src_uri:
+            sections[f"#{anchor}"] = get_relative_url(new.replace(".md", "/"), page.url)
+    return html + REDIRECT_SECTIONS.format(sections=json.dumps(sections)) if sections else html
+
+
 def on_post_build(config: MkDocsConfig) -> None:
     site = Path(config.site_dir)
-    moved = tomllib.loads((ROOT / "docs/moved.toml").read_text(encoding="utf-8"))
+    moved = _moved()
     for page in (address for address in moved if "#" not in address):
         new_page = moved[page].partition("#")[0]
         headings = re.findall(r'<h[2-6] id="([^"]+)"', _built(site, new_page).read_text(encoding="utf-8"))
@@ -59,6 +73,10 @@ def on_post_build(config: MkDocsConfig) -> None:
         redirect = _built(site, page)
         redirect.parent.mkdir(exist_ok=True)
         redirect.write_text(REDIRECT.format(sections=json.dumps(sections), target=_url(moved[page])), encoding="utf-8")
+
+
+def _moved() -> dict[str, str]:
+    return tomllib.loads((ROOT / "docs/moved.toml").read_text(encoding="utf-8"))
 
 
 def _built(site: Path, page: str) -> Path:

@@ -66,4 +66,6 @@ def test_moved_pages_lead_to_pages_that_exist():
     listing = ROOT / "docs/moved.toml"
     moved = tomllib.loads(listing.read_text())
     assert [new for new in moved.values() if not exists(new, listing)] == []
-    assert [old for old in moved if exists(old, listing) or old.partition("#")[0] not in moved] == []
+    assert [old for old in moved if exists(old, listing)] == []
+    pages = {old.partition("#")[0] for old in moved}
+    assert [page for page in pages if page not in moved and not exists(page, listing)] == []
