@@ -45,6 +45,9 @@ nav:
   - Your framework:
       - unedited.md
       - transformers.md
+      - fsdp.md
+      - trl.md
+      - toolkits.md
       - torchtitan.md
       - accelerate.md
       - lightning.md
@@ -67,6 +70,7 @@ nav:
   - Understand:
       - recovery.md
       - new_workers.md
+      - shrinking.md
       - ranks.md
       - wrong_results.md
       - guarantees.md
