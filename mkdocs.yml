@@ -48,6 +48,7 @@ nav:
       - fsdp.md
       - trl.md
       - toolkits.md
+      - evaluation.md
       - torchtitan.md
       - accelerate.md
       - lightning.md
@@ -71,7 +72,6 @@ nav:
       - recovery.md
       - new_workers.md
       - shrinking.md
-      - ranks.md
       - wrong_results.md
       - guarantees.md
       - benchmarks.md
@@ -82,9 +82,12 @@ nav:
       - events.md
       - scenarios.md
       - patches.md
+      - limits.md
       - upgrading.md
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
+      - replacements.md
+      - ranks.md
       - extending.md
       - repository/tests/README.md
