@@ -39,22 +39,24 @@ markdown_extensions:
 nav:
   - Home: index.md
   - Start:
-      - install.md
-      - tutorial.md
-      - doctor.md
-  - Your framework:
-      - unedited.md
+      - quickstart.md
       - transformers.md
-      - fsdp.md
-      - trl.md
-      - toolkits.md
-      - evaluation.md
-      - torchtitan.md
       - accelerate.md
       - lightning.md
+      - running.md
+      - differences.md
+  - Frameworks:
+      - unedited.md
+      - fsdp.md
       - deepspeed.md
+      - trl.md
+      - toolkits.md
+      - torchtitan.md
+      - evaluation.md
       - parity.md
   - Operate:
+      - install.md
+      - doctor.md
       - starting.md
       - clusters.md
       - devices.md
@@ -63,6 +65,7 @@ nav:
       - monitoring.md
       - troubleshooting.md
   - Your own loop:
+      - tutorial.md
       - loop.md
       - sharded.md
       - pipeline.md

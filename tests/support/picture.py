@@ -1,4 +1,4 @@
-"""Writes the README's picture: the report's chart of the step that a run's first failure has interrupted.
+"""Writes the picture of docs/recovery.md: the report's chart of the step that a run's first failure has interrupted.
 
 elaswave demo; cd tests; ../.venv/bin/python -m support.picture ../runs/RUN-demo
 """

@@ -1,4 +1,4 @@
-"""The tutorial's script runs as it stands, and the README shows its loop and today's figures."""
+"""The scripts of the quickstart and the tutorial run as they stand, and the README leads a new user through both."""
 
 import re
 import subprocess
@@ -21,6 +21,26 @@ def test_bring_your_own_model(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert "step 40/40" in done.stderr
     assert "step 40/40" not in done.stdout
+
+
+def test_the_script_of_the_quickstart_trains_elastically(tmp_path: Path) -> None:
+    script = tmp_path / "train.py"
+    shorter = first_script("docs/quickstart.md").replace("max_steps=300", "max_steps=5")  # 300 give time for a kill
+    script.write_text(f"import elaswave.auto\n{shorter}")  # in place of the launcher
+    done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=200, cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "step 5/5" in done.stderr
+    assert (tmp_path / "out/model.safetensors").is_file()
+
+
+def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> None:
+    assert "](docs/quickstart.md)" in (ROOT / "README.md").read_text().partition("\n## ")[0]
+    for framework in ("transformers", "accelerate", "lightning"):
+        names = ("quickstart", framework, "running", "differences")
+        pages = [(ROOT / f"docs/{name}.md").read_text() for name in names]
+        assert sum(len(page.split()) for page in pages) <= 4000
+        for page, following in zip(pages, names[1:], strict=False):
+            assert f"]({following}.md)" in page.partition("\n## Next\n")[2]
 
 
 def test_the_loop_of_the_readme_is_that_of_the_tutorial() -> None:
