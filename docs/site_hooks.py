@@ -69,7 +69,8 @@ def on_post_build(config: MkDocsConfig) -> None:
         new_page = moved[page].partition("#")[0]
         headings = re.findall(r'<h[2-6] id="([^"]+)"', _built(site, new_page).read_text(encoding="utf-8"))
         sections = {f"#{heading}": _url(f"{new_page}#{heading}") for heading in headings}
-        sections |= {old.removeprefix(page): _url(new) for old, new in moved.items() if old.startswith(f"{page}#")}
+        for name in (new_page, page):  # a section may have left the new page since
+            sections |= {old.removeprefix(name): _url(new) for old, new in moved.items() if old.startswith(f"{name}#")}
         redirect = _built(site, page)
         redirect.parent.mkdir(exist_ok=True)
         redirect.write_text(REDIRECT.format(sections=json.dumps(sections), target=_url(moved[page])), encoding="utf-8")
