@@ -39,18 +39,24 @@ markdown_extensions:
 nav:
   - Home: index.md
   - Start:
-      - install.md
-      - tutorial.md
-      - doctor.md
-  - Your framework:
-      - unedited.md
+      - quickstart.md
       - transformers.md
-      - torchtitan.md
       - accelerate.md
       - lightning.md
+      - running.md
+      - differences.md
+  - Frameworks:
+      - unedited.md
+      - fsdp.md
       - deepspeed.md
+      - trl.md
+      - toolkits.md
+      - torchtitan.md
+      - evaluation.md
       - parity.md
   - Operate:
+      - install.md
+      - doctor.md
       - starting.md
       - clusters.md
       - devices.md
@@ -59,6 +65,7 @@ nav:
       - monitoring.md
       - troubleshooting.md
   - Your own loop:
+      - tutorial.md
       - loop.md
       - sharded.md
       - pipeline.md
@@ -67,7 +74,7 @@ nav:
   - Understand:
       - recovery.md
       - new_workers.md
-      - ranks.md
+      - shrinking.md
       - wrong_results.md
       - guarantees.md
       - benchmarks.md
@@ -78,9 +85,12 @@ nav:
       - events.md
       - scenarios.md
       - patches.md
+      - limits.md
       - upgrading.md
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
+      - replacements.md
+      - ranks.md
       - extending.md
       - repository/tests/README.md
