@@ -1,4 +1,4 @@
-"""The one way in which survivors wait for replacements, whatever their engine, and whatever they need them for."""
+"""How the survivors wait together for replacements, whatever their engine, and whatever they need them for."""
 
 from collections.abc import Callable
 from contextlib import suppress

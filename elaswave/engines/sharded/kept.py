@@ -37,7 +37,7 @@ INJECTED = (
 )
 RESCALED = (
     "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
-    "exact sums. What it counts is undone, but what it prints appears twice; see docs/ranks.md"
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
 )
 
 

@@ -102,7 +102,7 @@ def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
     if type(strategy) in MODEL_PARALLEL_STRATEGIES:
         return _read_model_parallel(strategy)
     reason = "is not elastic"
-    remedy = "use FSDPStrategy or ModelParallelStrategy themselves, see docs/lightning.md"
+    remedy = "use FSDPStrategy or ModelParallelStrategy themselves, see docs/fsdp.md#with-lightning"
     raise NotElastic("strategy", strategy if isinstance(strategy, str) else type(strategy).__name__, reason, remedy)
 
 

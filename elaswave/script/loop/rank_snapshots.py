@@ -30,11 +30,11 @@ NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
 LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
 TOO_LARGE = (
     "{paths}: too large to be copied in every step. If that differs between the ranks, a rank's replacement and a "
-    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/ranks.md"
+    "resumed run lack its own; if it is the same on all, nothing is lost. See docs/limits.md"
 )
 COMPARED_IN_PART = (
     "the variables of rank {rank} may lack a recent change within {paths}: too large to be compared whole in every "
-    "step. If the script only reads that, or appends to it, nothing is lost. See docs/ranks.md"
+    "step. If the script only reads that, or appends to it, nothing is lost. See docs/limits.md"
 )
 
 

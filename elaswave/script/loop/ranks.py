@@ -37,7 +37,7 @@ UNLOGGED = "the results of the last collectives were too large to be kept for a 
 LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
 IMITATED = (
     "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
-    "lack their batches, and evaluations see all batches; see docs/ranks.md"
+    "lack their batches, and evaluations see all batches; see docs/shrinking.md"
 )
 
 

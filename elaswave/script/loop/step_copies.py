@@ -20,7 +20,7 @@ HOST_BYTES_MAX = 2 << 30
 DEVICE_SHARE = 0.25  # of the memory that the training has never needed; a recovery holds the copies twice
 NEWER_STATE = (
     "the new rank {rank} repeats the lines behind backward in step {step} with the survivors' newer gradients and "
-    "weights. What the script itself reads from those may be wrong in that step; see docs/ranks.md"
+    "weights. What the script itself reads from those may be wrong in that step; see docs/limits.md"
 )
 
 

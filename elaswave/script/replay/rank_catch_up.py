@@ -35,12 +35,12 @@ OTHER_VALUE = (
 )
 UNPROVEN = (
     "the new rank {rank} takes the survivor's {paths} in step {step}, which both ranks had alike so far; "
-    "see docs/ranks.md"
+    "see docs/limits.md"
 )
 UNLIKE = (
     "the new rank {rank} has computed another {paths} in step {step} than the survivors, which never differed before. "
     "If that comes from gradients or weights, which they have changed since, what the script has made of it may be "
-    "wrong. See docs/ranks.md"
+    "wrong. See docs/limits.md"
 )
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
