@@ -95,7 +95,8 @@ def test_a_trainjob_of_kubeflow_loses_a_pod_and_is_suspended(job: TrainJob, host
 
     def start(index: int, host: int) -> Process:
         name, container = recipes.trainjob(index)
-        return job.start(names.torchrun(name, host, [*container.arguments, "--steps=300"]), container.variables)
+        words = names.torchrun(name, host, [*container.arguments, "--steps=300"])
+        return job.start([sys.executable, *words], container.variables)  # imports read its variables, so it is no fork
 
     pods = [start(index, index) for index in range(3)]
     job.wait_running(1, 3)
