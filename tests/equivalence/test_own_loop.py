@@ -198,7 +198,7 @@ with ew.join() as job:
             model(batch).sum().backward()
         optimizer.step()
         if step.number == 2:
-            ctypes.PyDLL(None).sleep(4)  # keeps the interpreter lock, as a garbage collection does
+            ctypes.PyDLL(None).system(b"sleep 4")  # as a garbage collection: it keeps the lock, and no signal ends it
 """
 
 
