@@ -16,7 +16,11 @@ from support.training import fault
 
 SCRIPT = str(ROOT / "tests/support/parity_script.py")
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
-COLD_IMPORTS = {"trl": "from trl import DPOTrainer, RewardTrainer, SFTTrainer", "torchtitan": ""}
+COLD_IMPORTS = {
+    "trl": "from trl import DPOTrainer, RewardTrainer, SFTTrainer",
+    "fabric": "import lightning",
+    "torchtitan": "",
+}
 """Frameworks whose job with the kill is their cold one, and what its script imports at its top, for the fork server."""
 CASES = 6
 FEWER_CASES = {"trl": 3, "torchtitan": 1}

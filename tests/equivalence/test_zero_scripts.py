@@ -5,11 +5,14 @@ import signal
 import socket
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
+from support.agents import COLD
 from support.lazy import needs
+from support.torchrun_job import run_to_end
 from support.training import ROOT, MiniJob, Starter
 from torch.testing import assert_close
 
@@ -50,6 +53,15 @@ def train(warm: Starter, folder: Path, arguments: dict, workers: int = 2, die: s
     return results_in(folder)
 
 
+def train_cold(folder: Path, arguments: dict, die: str, **variables: str) -> dict:
+    """As `train`, under a torchrun that imports everything itself."""
+    (folder / "marks").mkdir(parents=True)
+    variables |= {"ACCELERATE_USE_CPU": "1", "DIE": die, "MARKS": str(folder / "marks")}
+    output = run_to_end(folder, 2, words(folder, arguments), variables, launcher=COLD)
+    assert (output.count("died: SIGKILL"), "under torchrun" in output) == (len(die.split(",")), False), output
+    return results_in(folder)
+
+
 def train_with_deepspeed(warm: Starter, folder: Path, arguments: dict, **variables: str) -> dict:
     folder.mkdir()
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -64,7 +76,8 @@ def train_with_deepspeed(warm: Starter, folder: Path, arguments: dict, **variabl
 @pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.slow), 2, 3])
 def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm: Starter, tmp_path: Path):
     arguments = {"stage": stage}
-    wounded = train(warm, tmp_path / "wounded", arguments, die="end 2 other, backward 5 main", COMPLETE_AT="3")
+    train_wounded = train_cold if stage == 2 else partial(train, warm)
+    wounded = train_wounded(tmp_path / "wounded", arguments, die="end 2 other, backward 5 main", COMPLETE_AT="3")
     assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
     assert_close(wounded, train_with_deepspeed(warm, tmp_path / "real", arguments), rtol=1e-4, atol=1e-5)
     output = (tmp_path / "alone/run/workers.log").read_text()
