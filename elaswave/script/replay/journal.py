@@ -80,7 +80,8 @@ class Journal:
 
     def append(self, events: Sequence[Any]) -> None:
         """Add a line that is still to be read."""
-        self._append_line(_as_json(events))
+        # One call for a line with many large results would hold the interpreter lock, and so stop the heartbeats.
+        self._append_line(f"[{','.join(map(_ENCODER.encode, events))}]".encode())
 
     def truncate(self, count: int) -> None:
         """Keep only the first `count` lines.
