@@ -1,0 +1,40 @@
+"""A healthy job is torchrun's job: an observer sees no difference between them but the known ones.
+
+`RECORD_OBSERVER=1` takes mended differences off the list. Run that without `-n`, as each test rewrites the file.
+"""
+
+import os
+
+import pytest
+from support.observer import known
+from support.observer.job import observe
+
+FRAMEWORKS = ("trainer", "accelerate", "lightning", "fabric")
+CONFIGURATIONS = ("lightning-hooks", "trainer-fsdp", "accelerate-fsdp")
+VARIANTS = [f"{framework}-{option}" for option in ("three", "kill") for framework in FRAMEWORKS]
+"""These may have all the differences of their framework, and the list has only their further ones."""
+COMPARED_MIN = {"state": 300, "calls": 90}  # attributes and calls; an observer that sees nothing finds nothing
+
+
+def describe(name, group):
+    rank, wanted, found = group.example
+    return f"{name}: {wanted!r:.200} under torchrun, {found!r:.200} here, on rank {rank}, at {[*group.places]}"
+
+
+@pytest.mark.timeout(1300)
+@pytest.mark.parametrize("part", ["state", "calls"])
+@pytest.mark.parametrize(
+    "observer", [*FRAMEWORKS, *(pytest.param(name, marks=pytest.mark.slow) for name in (*CONFIGURATIONS, *VARIANTS))]
+)
+def test_a_script_sees_only_the_known_differences(observer, part, tmp_path):
+    groups, compared = observe(tmp_path, observer, part)
+    assert compared >= COMPARED_MIN[part]
+    found = {name: len(group.places) for name, group in groups.items()}
+    text = known.PATH.read_text()
+    own = known.listed(text, observer, part)
+    inherited = known.listed(text, observer.partition("-")[0], part) if observer in VARIANTS else {}
+    assert [describe(name, groups[name]) for name in known.unknown(found, inherited | own)] == []
+    if os.environ.get("RECORD_OBSERVER"):
+        known.PATH.write_text(known.without(text, observer, part, known.mended(found, own)))
+    else:
+        assert known.mended(found, own) == {}, "these are mended; record that with RECORD_OBSERVER=1"
