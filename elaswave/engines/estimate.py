@@ -222,7 +222,8 @@ def fsdp(job: JobSize) -> Cost:
 def _parts(job: JobSize) -> list[JobSize]:
     """Return the weights that tensor and expert parallelism leave to a worker, each part as a job of its own.
 
-    The workers of such a job are those that shard the part.
+    The workers of such a job are those that shard the part. With expert parallelism the routed experts are a second
+    part, as another number of workers may shard them.
     """
     of_experts = job.expert_parameters if job.ep > 1 else 0.0
     return [
@@ -303,6 +304,7 @@ def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
 
 
 def _host_bytes(job: JobSize, shards: int) -> float:
+    """Return the host memory that a worker needs for its shard and its snapshots, in a job with so many `shards`."""
     return memory.host_bytes(_model_size(job, memory.shards_of_buffers(shards)), shards, _remote_copies(job))
 
 
@@ -417,6 +419,7 @@ def _experts_of(job: JobSize) -> Experts:
 
 
 def expert_traffic(job: JobSize) -> ExpertTraffic:
+    """Compare the traffic of sharding the experts with that of expert parallelism, for `elaswave estimate`."""
     experts = _experts_of(job)
     return ExpertTraffic(
         sharded=job.batches * experts.sharded_bytes(job.workers, is_exact=job.is_exact),
@@ -435,7 +438,10 @@ def _sent_width(job: JobSize, part: JobSize, nccl: bool) -> int:
 
 
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
-    """Return the seconds to compute, sum and exchange the batches of a step, with sums of `width` bytes."""
+    """Return the seconds to compute, sum and exchange the batches of a step, with gradient sums of `width` bytes.
+
+    With `nccl`, exchanges overlap with the computation; without it, they add to it.
+    """
     rounded_width = width if job.is_exact or job.is_compact else 0
     compute_s = _compute_s(job) + _determinism_s(job) + _carried_activations_s(job, nccl)
     exchange_s = 0.0
@@ -486,6 +492,7 @@ def workers_needed(job: JobSize) -> int | None:
 
 
 def _compute_s(job: JobSize) -> float:
+    """Return the seconds of a step's forward and backward passes, at six operations per token and active parameter."""
     return 6 * job.active_parameters * job.tokens / job.flops
 
 

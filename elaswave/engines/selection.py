@@ -56,6 +56,7 @@ def provide_group(member: Member) -> None:
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
+        """Stand in for `init_process_group`: select the sharded engine, which makes the group, or call torch's."""
         sharded = sharded_engine()
         if type(member.engine) is Engine:
             engine_of(member, sharded)
@@ -90,6 +91,7 @@ def sharded_engine() -> "type[ShardedEngine]":
 
 
 def _has_earlier_group() -> bool:
+    """Return whether an earlier training of this script has left its elastic group as torch's default group."""
     return isinstance(dist.group.WORLD, ElasticProcessGroup)
 
 
@@ -120,11 +122,10 @@ def loop_of(job: HasMember) -> "Loop":
 
 
 def loop_for_kept_models(job: HasMember) -> "Loop":
-    """Return the script's loop, after switching to the replicated engine if no kept model is sharded.
+    """Return the script's loop, after switching to the replicated engine if no model in `job.keep` is sharded.
 
-    A script that knows `fully_shard` need not have used it. A sharded engine that has begun stays.
-
-    A script that knows `fully_shard` need not have used it.
+    The sharded engine is selected as soon as a script imports `fully_shard`, which it need not use. Once that engine
+    has begun, it stays.
     """
     loop = loop_of(job)
     if loop.engine.computes_alone:
