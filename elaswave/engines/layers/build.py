@@ -68,13 +68,17 @@ class MicroBatches:
 
     @cached_property
     def targets_per_sample(self) -> int:
-        """Nominal number of values predicted per sample; the largest of a few samples, as they may differ."""
+        """The assumed number of targets in a sample: the largest among a few samples, as they may differ.
+
+        Losses are divided by this nominal count until the end of a step, when the true count is known.
+        """
         probes = [0]  # samples that are stacked all have one shape
         if self._dataset_batch:
             probes = getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset))))
         return max(1, *(count_elements(self._load([index])[1]) for index in probes))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
+        """Return the data set's indices of a micro-batch's samples; any worker gets the same ones, at any time."""
         size = self._training.micro_batch_size
         seed = self._training.seed
         first = (step - 1) * self._training.train_batch_size + micro_batch * size
@@ -100,6 +104,10 @@ class MicroBatches:
         return self._loading.load(ids, partial(self._make_batch, ids))
 
     def _make_batch(self, ids: Sequence[int], seed_sample: SeedSample) -> Batch:
+        """Load these samples, and return their inputs and targets.
+
+        `seed_sample` seeds the global generators for the sample at a position in the batch.
+        """
         if self._dataset_batch:
             seed_sample(0)
             return self._dataset_batch(ids)
@@ -152,6 +160,7 @@ def check_squares(config: Config) -> None:
 
 
 def optimizer_maker(config: Optimizer) -> MakeOptimizer:
+    """Return a function that makes the configured optimizer for some parameters, after checking its options."""
     if config.name == "adamw":
         _check_options(torch.optim.AdamW, config.options, {"betas", "eps", "weight_decay"})
         return partial(
@@ -170,6 +179,10 @@ def optimizer_maker(config: Optimizer) -> MakeOptimizer:
 def _check_options(
     kind: Callable[..., object], options: Mapping[str, object], settings: AbstractSet[str] = frozenset()
 ) -> None:
+    """Raise ConfigError for `optimizer.options` that the optimizer class `kind` doesn't take.
+
+    The arguments in `settings` are refused, too, as they have config fields of their own.
+    """
     parameters = inspect.signature(kind).parameters
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return
@@ -197,6 +210,14 @@ class ScheduledOptions:
         steps: int,
         excluded_options: Collection[str] = (),
     ) -> None:
+        """Make the scheduler and try its first steps, so that one that ends too early is refused before training.
+
+        Args:
+            make: makes a tiny optimizer with the same groups as the real one.
+            schedule: makes the scheduler for such an optimizer.
+            steps: the number of steps of the training.
+            excluded_options: entries of the parameter groups that are left out of the results.
+        """
         self._make = make
         self._schedule = schedule
         self._steps = steps
@@ -221,6 +242,7 @@ class ScheduledOptions:
         return self._recent[step - self._step - 1]
 
     def _restart(self) -> None:
+        """Go back to step 1 with a new tiny optimizer and scheduler, as a scheduler can't step backwards."""
         self._optimizer = self._make()
         _disable_step(self._optimizer)
         try:
@@ -278,6 +300,7 @@ ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
 
 
 def schedule_of(config: Config) -> ConfigSchedule:
+    """Return a function that makes the config's scheduler: the named one, or else the built-in `WarmupCosine`."""
     settings = config.optimizer
     if settings.scheduler:
         return _named_schedule(settings)
@@ -328,6 +351,7 @@ def began_with_config_rates(config: Config) -> bool:
 
 
 def _schedule_with_config_rates(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":
+    """Overwrite the optimizer's rates with the config's, and schedule them; see `began_with_config_rates`."""
     for group in optimizer.param_groups:
         group["lr"] = config.optimizer.lr
     return WarmupCosine(optimizer, config.optimizer, config.training.steps)

@@ -50,6 +50,7 @@ class ShardSaver:
 
     @cached_property
     def _rates(self) -> str:
+        """The manifest's mark for a training whose learning rates come from the config; empty for all others."""
         return CONFIG_RATES if began_with_config_rates(self._member.config) else ""
 
     @property
@@ -57,7 +58,10 @@ class ShardSaver:
         return self._arriving is not None or self._checkpoints.is_writing
 
     def save_if_due(self, *, is_anyone_busy: bool) -> None:
-        """Start to write the step that was just committed; the job's last step is left to `save_last`."""
+        """Start to write the step that was just committed, if a checkpoint is due; `save_last` writes the last step.
+
+        If some member is still busy with the previous checkpoint, this one is skipped.
+        """
         step = self._member.step
         self._checkpoints.poll()
         if not self._checkpoints.is_due(step) or step == self._member.config.training.steps:
@@ -115,6 +119,7 @@ class ShardSaver:
             log.info(f"step {step} is saved. To resume: {checkpoints.resume_command(checkpoints.path_of(step))}")
 
     def poll_arrival(self) -> None:
+        """Start to write the checkpoint if its shard has arrived from the device by now; don't wait for it."""
         if self._arriving is not None and self._arriving.arrived.query():
             self.await_arrival()
 
@@ -132,6 +137,7 @@ class ShardSaver:
         self._checkpoints.poll()
 
     def _save(self, step: int) -> None:
+        """Begin this worker's part of a step's checkpoint; it is written as soon as the host has the shard."""
         from elaswave.state.checkpoint.tensors import CheckpointPart
 
         shards = self._state.shards
@@ -160,6 +166,7 @@ class ShardSaver:
             self.poll_arrival()
 
     def _start_writing(self, part: "CheckpointPart", shard: ShardSlot) -> None:
+        """Write a shard in the background, from a copy if further steps will overwrite it."""
         from elaswave.state.checkpoint.tensors import write
 
         if part.manifest.step < self._member.config.training.steps:  # no step overwrites the last one

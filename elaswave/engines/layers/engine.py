@@ -48,6 +48,10 @@ class Agenda:
     def __init__(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
     ) -> None:
+        """Order the passes of `tasks` (micro-batches to compute) for the member with this index in the plan.
+
+        `costs` has the relative time of each layer.
+        """
         self._tasks = tasks
         self._costs = costs
         self._speeds = plan.speeds
@@ -92,6 +96,7 @@ class OpenStep:
     def set_tasks(
         self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
     ) -> None:
+        """Set the micro-batches that the next attempt computes, and order this member's operations for them."""
         if plan is not self._plan or tasks is not self._tasks:
             self._plan = plan
             self._tasks = tasks
@@ -99,6 +104,7 @@ class OpenStep:
             self.agenda = Agenda(plan, tasks, member, parallelism, costs)
 
     def begin(self, stage: Stage) -> None:
+        """Begin an attempt: start timing it, and clear the gradient sums unless it continues an earlier attempt."""
         self._began_s = self._clock.monotonic()
         self.busy_s = 0.0
         self.is_computing = True
@@ -110,7 +116,10 @@ class OpenStep:
         return self._clock.monotonic() - self._began_s
 
     def interrupt(self, alive: Sequence[str]) -> None:
-        """Count the passes of workers that are not `alive` as computed but lost, if the step was being computed."""
+        """Count the passes of workers that are not `alive` as computed but lost, if the step was being computed.
+
+        The recovery reports from these passes how much work is repeated.
+        """
         if self.is_computing:
             gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
             self.computed_passes |= passes_of(self._tasks, gone)
@@ -122,6 +131,7 @@ class OpenStep:
         self.computed_passes = computed_passes
 
     def close(self) -> None:
+        """Forget all progress, so that the next attempt computes a whole step."""
         self.resume(Passes(), keeps_sums=False)
 
 
@@ -162,6 +172,7 @@ class LayersEngine(Engine):
         return job_identity(self.member.config, self.member.data_identity, settings)
 
     def prepare(self) -> None:
+        """Set up the accelerator, if any, before this worker asks for a rank and others have to wait for it."""
         if self.member.device_kind != str(device.CPU):  # raises Dismissed, which the next line would not
             _ = self.member.device
 
@@ -194,7 +205,7 @@ class LayersEngine(Engine):
         return self.state.migration
 
     def buckets(self) -> list[tuple[int, BucketKey, Group]]:
-        """Return number, units and group of each of this worker's buckets.
+        """Return (number, units, process group) for each bucket, a flat buffer of weights, that this worker holds.
 
         They are ordered so that neighbouring stages don't wait for each other in a chain.
         """
@@ -232,6 +243,12 @@ class LayersEngine(Engine):
         return Agenda(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
     def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
+        """Run this worker's forward and backward passes of an agenda, exchanging activations with other stages.
+
+        Args:
+            mark_part: gives the context in which each pass runs, as `Member.part` does.
+            computed_passes: a set to which finished passes are added, so that a recovery knows of them.
+        """
         member = self.member
         messages = device_messages(self, agenda)
         mark_part = self.governor.throttled(mark_part, self.stage.device)
@@ -292,6 +309,7 @@ class LayersEngine(Engine):
         return self.plan.reason
 
     def _groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
+        """Return the process groups that this worker needs: one for each of its buckets that not all members hold."""
         own_index = plan.index_of(self.member.client.worker_id)
         num_members = len(plan.worker_ids)
         return {
@@ -307,6 +325,15 @@ class LayersEngine(Engine):
         return self.pacing.share_newest(self.member, versions)
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
+        """Bring the newest complete state into the layout of the new plan, and resume from it. Collective.
+
+        Weights are waited for, while shards usually keep moving in the background. Returns the fields of the recovery
+        event.
+
+        Args:
+            times: gets the duration of each phase of the recovery.
+            is_intact: no member has failed and nothing is corrupted, as far as all members know.
+        """
         member = self.member
         with member.phase(Phase.RESTORE, times):
             self._await_device_state()
@@ -423,6 +450,7 @@ class LayersEngine(Engine):
         return self.member.checkpoints.stop_message(self.member.step)
 
     def finish(self) -> None:
+        """Complete all transfers after the last step, write the final checkpoint, and give the script its weights."""
         self.wait_for_copies()
         self.migration.finish()
         self.save()
@@ -436,6 +464,7 @@ class LayersEngine(Engine):
         self.model_handle.dismiss()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
+        """Close the member when the script leaves the job; if its own error ends the training, save the last step."""
         leave_with_block(member, error)
         ended = not member.views.is_recovered or member.has_finished or member.has_left
         if error is not None and not (ended or isinstance(error, ElasWaveError)):
@@ -466,6 +495,7 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
 
 
 def _describe_share(plan: Plan, member: int) -> RecoveryFields:
+    """Return a member's stage, layer ranges and number of micro-batches, as fields of the recovery event."""
     layers = plan.layers[member]
     starts = [layer for layer in layers if layer - 1 not in layers]
     stops = [layer + 1 for layer in layers if layer + 1 not in layers]

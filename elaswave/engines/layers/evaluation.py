@@ -42,7 +42,10 @@ def is_due(config: Config, step: int) -> bool:
 
 
 def tick_of(task: Task, leg: int) -> int:
-    """Return a leg's place in the order of work. Each waits only for earlier ticks, so nothing can deadlock."""
+    """Return when a leg, one worker's run of layers for a micro-batch, is due in the order of an evaluation.
+
+    Each leg waits only for earlier ticks, so nothing can deadlock.
+    """
     return task.micro_batch + leg
 
 
@@ -60,7 +63,10 @@ NUM_SUMS = len(fields(Sums))
 
 
 def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor]:
-    """Count the targets whose class has the highest score, and all that count; none without class scores."""
+    """Return the two counts behind an accuracy: targets whose class has the highest score, and all not ignored.
+
+    Both are 0 if the output has no class scores.
+    """
     scores = output[0] if isinstance(output, tuple) else output
     if not _are_class_scores(scores, targets):
         return torch.zeros(()), torch.zeros(())
@@ -101,6 +107,7 @@ class Evaluation:
         return True
 
     def _report(self, name: str, sums: Sums | None) -> None:
+        """Emit an event with the loss and accuracy on the held-out set `name`, or a warning if `sums` is None."""
         member = self._member
         if sums is None:
             message = f"{name} was not evaluated after step {member.step}, as a worker had to leave"
@@ -136,7 +143,10 @@ class Evaluation:
         return Sums(*total.tolist())
 
     def _compute_round(self, source: MicroBatches, batches: Sequence[SampleIds]) -> torch.Tensor:
-        """Return a row of sums for each micro-batch. One member fills each row, so no bit depends on the plan."""
+        """Run up to one global batch through the pipeline, and return a row of `Sums` per micro-batch. Collective.
+
+        One member fills each row, so no bit depends on the plan.
+        """
         member = self._member
         tasks = self._engine.plan.tasks[: len(batches)]
         rows = torch.zeros(len(batches), NUM_SUMS, dtype=torch.float64)
@@ -150,7 +160,10 @@ class Evaluation:
 
     @torch.no_grad()
     def _compute_leg(self, task: Task, number: int, source: MicroBatches, ids: SampleIds, row: torch.Tensor) -> None:
-        """Compute one leg of a task, and send its output on; the last leg writes the micro-batch's sums into `row`."""
+        """Evaluate a micro-batch on this worker's run of layers, leg `number` of the task, and send the output on.
+
+        The last leg writes the micro-batch's `Sums` into `row` instead.
+        """
         member = self._member
         stage = self._engine.stage
         leg = task.legs[number]
@@ -168,6 +181,7 @@ class Evaluation:
         self._engine.poll()
 
     def _send(self, task: Task, edge: int, output: Any) -> None:
+        """Start to send the output of leg `edge` to the next leg's worker, once earlier outputs were received."""
         world = self._member.world()
         peer = task.legs[edge + 1].member
         tag = message_tag(task.micro_batch, edge, back=False)
@@ -178,11 +192,15 @@ class Evaluation:
         self._unconfirmed.append((tick_of(task, edge + 1), [*sends, receipt]))
 
     def _await_receipts(self, tick: float) -> None:
-        """Wait for the receivers of earlier ticks. No backward pass keeps a fast stage from flooding the next one."""
+        """Wait until the outputs that were sent for ticks before `tick` (see `tick_of`) have been received.
+
+        Without backward passes, nothing else keeps a fast stage from flooding the next one.
+        """
         while self._unconfirmed and self._unconfirmed[0][0] < tick:
             self._member.world().wait(self._unconfirmed.popleft()[1])
 
     def _receive(self, task: Task, edge: int) -> Any:
+        """Receive and return the output of leg `edge` of a micro-batch, and confirm that to its sender."""
         world = self._member.world()
         peer = task.legs[edge].member
         tag = message_tag(task.micro_batch, edge, back=False)

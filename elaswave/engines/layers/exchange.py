@@ -24,6 +24,7 @@ def carried_groups(engine: "LayersEngine") -> list[Group]:
 
 
 def _sends_updates(engine: "LayersEngine") -> bool:
+    """Return whether shards are updated on a device, from which updates then go to the holders of snapshots."""
     return isinstance(engine.shards.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
 
 
@@ -54,6 +55,7 @@ def choose_transport(engine: "LayersEngine") -> bool:
 
 
 def _device_group(engine: "LayersEngine") -> Group | TorchGroup | None:
+    """Return the group of all members if it can send device tensors directly by now; otherwise None."""
     device = engine.stage.device
     group = engine.member.carrier.present(engine.member.world(), device)
     return group if group.device == device else None
@@ -79,6 +81,7 @@ class UpdateExchange:
         self._world = engine.member.world()
 
     def shift(self, sends: Messages, receives: Messages) -> None:
+        """Start these sends and receives of updates between members, over the collective backend in use."""
         world = self._world
         groups = carried_groups(self._engine)
         self._carrier.order(world, groups, self._engine.stage.device, lambda via: via(world).shift(sends, receives))

@@ -13,6 +13,7 @@ LOSS_GRADIENTS = 2  # tensors of the size of the logits that the backward pass o
 
 
 def footprint_of(config: Config) -> Footprint:
+    """Return the memory needs of a config's layers and optimizer, from which `elaswave plan` sizes the workers."""
     profile = shape_of(config.model)
     if profile is None:
         from elaswave.engines.layers.models.build import build_model
@@ -34,6 +35,7 @@ def footprint_of(config: Config) -> Footprint:
 
 
 def _state_bytes(config: Config) -> int:
+    """Return the bytes of master weight and optimizer state that the configured optimizer keeps per element."""
     if config.optimizer.name == "adamw" and not config.optimizer.options:
         return ADAMW_STATE_BYTES
     from elaswave.engines.layers.build import optimizer_maker
@@ -51,6 +53,7 @@ def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, 
 
 
 def _transformer_layers(config: Config) -> list[LayerMemory]:
+    """Estimate by formula the memory that each layer of a built-in transformer needs for one micro-batch."""
     model = config.model
     tokens = config.training.micro_batch_size * model.sequence_length
     row = model.width * weight_bytes(config)

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> None:
-    """Gather the new weights from all members' shards, in place of those that the step was computed with."""
+    """All-gather the updated weights of this worker's layers, in place of those that the step was computed with.
+
+    `state` is this worker's updated shard, and `version` the number of the step.
+    """
     shards = engine.shards
     stage = engine.stage
     buckets = engine.buckets()
@@ -51,7 +54,13 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
 def _gather_buckets(
     engine: "LayersEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], via: Via
 ) -> dict[BucketKey, torch.Tensor]:
-    """Gather all buckets but those that are `complete_on_host`; returns weights gathered on the device."""
+    """All-gather the new weights of each bucket of this worker, and return those gathered on the device, by bucket.
+
+    Args:
+        state: this worker's shard after the step `version`.
+        complete_on_host: buckets whose host weights are this shard's own memory, and so need no gathering.
+        via: gives the collective backend for a group.
+    """
     shards = engine.shards
     stage = engine.stage
     on_device = dict[BucketKey, torch.Tensor]()

@@ -73,6 +73,7 @@ def device_of(backend: DvfsBackend, location: WorkerLocation) -> int:
 
 
 def _core_of(location: WorkerLocation) -> int:
+    """Return the core whose clock this worker sets; raise ConfigError unless it can compute on one core of its own."""
     cores = sorted(location.cores)
     why = ""
     if location.threads > 1:
@@ -120,16 +121,23 @@ class Governor:
             os.sched_setaffinity(0, {self._device})
 
     def offer(self) -> list[int]:
-        """Return the nominal clock and then those that can be set, for all members to know; [] if none is set here."""
+        """Return this device's nominal clock, followed by all it can be set to; empty if clocks are left alone.
+
+        Members exchange these lists in a recovery, so that all choose from the same clocks.
+        """
         return self._offer
 
     def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
+        """Store the `offer` of every member, from which clocks are chosen for the next plan."""
         self._offers = tuple(AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
 
     def choose_for_plan(
         self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
     ) -> None:
-        """Choose clocks for a plan and request this worker's, in the background."""
+        """Choose all members' clocks for a plan, and set that of this worker, index `member`, in the background.
+
+        `costs` are the layers' relative times, and `slowdowns` tell how much slower each member is than its peers.
+        """
         if self._backend is None or len(self._offers) < len(plan.worker_ids):
             return
         config = self._config
@@ -170,7 +178,11 @@ class Governor:
             self._start(lambda: choose_again(asked, applied))
 
     def event_fields(self, busy_s: float, step_s: float) -> CommitFields:
-        """Model the energy of this worker's step, and its time and energy had all clocks been nominal."""
+        """Return the clock and the modelled energy of this worker's step, as fields of the commit event.
+
+        For comparison, they include its time and energy had all clocks been nominal. Of the step's `step_s` seconds,
+        this worker computed for `busy_s`.
+        """
         if self.chosen is None:
             return {}
         profile = self.chosen.request.profile

@@ -245,6 +245,7 @@ class ModelHandle:
         return self._bound_replica()(x)
 
     def _bound_replica(self) -> Replica:
+        """Return a copy of all layers for evaluation, built at first use, with the weights of the last step."""
         values = self._value_lookup()
         if self._replica is None:
             self._replica = Replica(self.stage.layers, self.stage.mirror.__contains__)
@@ -340,6 +341,7 @@ class OptimizerHandle:
         return dict(self._settings)
 
     def _describe_settings(self) -> dict[str, str]:
+        """Describe the optimizer, its groups and a few steps of its schedule as texts that all members must share."""
         steps = self._engine.member.config.training.steps
         groups = self.rule.groups
         texts = option_texts(tiny_optimizer(self.rule.make, groups))
@@ -401,6 +403,10 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
 
 
 def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
+    """Turn the schedule that came with a script's optimizer into a function that makes a scheduler, or None.
+
+    Raises ConfigError if the optimizer has a scheduler that the script did not pass on.
+    """
     if is_scheduler(schedule):
         return scheduler_copier(schedule, optimizer, tiny_optimizer(maker_of(optimizer), groups))
     if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):

@@ -138,6 +138,7 @@ class Migration:
             self._complete()
 
     def _begin(self) -> None:
+        """Post the receives for the new shard, and send what others need, or have it packed in the background first."""
         self._has_begun = True
         if self._shard_remap is not None:
             self._shard_remap.post_receives()
@@ -189,6 +190,7 @@ class Migration:
         self._prefault_queue.drop()
 
     def _start_tasks(self) -> None:
+        """Give the background thread the local copies into the new shard, and the touching of new memory."""
         self._tasks.add(*self._to_copy)
         self._prefault_queue.add(*self._to_prefault)
         self._to_copy = []
@@ -211,6 +213,7 @@ class Migration:
         self._shard_remap.poll()
 
     def _unpack(self) -> None:
+        """Put the received parts into the new shard, make it the optimizer's state, and compute its digest."""
         assert self._shard_remap is not None
         assert self._scalars is not None
         self._is_unpacking = True
@@ -242,7 +245,11 @@ class Migration:
 def send_sums_to_owners(
     stage: Stage, group: Group, shards: "LocalShards", set_aside: Mapping[str, Sequence[int]], tag: int
 ) -> tuple[Remap | None, torch.Tensor | None]:
-    """Start to transfer gradient sums that members have set aside (by worker id, their units) to the new owners."""
+    """Start to send gradient sums of layers that a worker no longer holds to the owners of their shards.
+
+    That saves computing them again after a failure. `set_aside` has, by worker id, the units with such sums. Returns
+    the running transfer, and the tensor in which this shard's sums add up; (None, None) if no worker has any.
+    """
     if not any(set_aside.values()):
         return None, None
     gradients = stage.gradients

@@ -89,6 +89,7 @@ class Pacing(Speeds):
     # -- plans -------------------------------------------------------------------------------------------------
 
     def plan(self, before: View | None, view: View) -> Plan:
+        """Plan the work for the members of `view` by the agreed costs and slowdowns; `before` is the last view."""
         self._agreed = fix_for_plan(self.agreed)
         if self.agreed.costs is not None:
             self.stage.layers.set_costs(self.agreed.costs)
@@ -98,6 +99,7 @@ class Pacing(Speeds):
         return make_plan(self._config, before, view, profile, self.agreed.slowdowns)
 
     def profile(self) -> Profile:
+        """Return the planner's input: the layers' costs and sizes, the cost of a message, and the memory limit."""
         stage = self.stage
         limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
         return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
@@ -174,6 +176,7 @@ class Pacing(Speeds):
         self._plan_without_clocks = plan, member
 
     def choose_clocks(self) -> None:
+        """Start to choose the device clocks for the plan that `plan_clocks` has noted, if one is waiting."""
         if self._plan_without_clocks is not None:
             plan, member = self._plan_without_clocks
             self._plan_without_clocks = None
@@ -224,6 +227,7 @@ def _report_speed_change(
 
 
 def _cost_report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
+    """Decode the times of messages and of its `layers` that a worker has reported; see `Pacing.report`."""
     took_ns, messages_work, *row = row
     rows = []
     for position, layer in enumerate(layers):

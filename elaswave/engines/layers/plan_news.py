@@ -29,6 +29,10 @@ class PlanNews:
             member.recorder.emit(Replanned, step=step, epoch=plan.epoch, shares=shares_of(plan, self._ranks))
 
     def _announce(self, member: Member, step: int, plan: Plan) -> None:
+        """Remember a new plan, and tell the user and the run's events if the workers' shares have changed.
+
+        Only the first worker that was also in the old plan tells.
+        """
         assert member.view is not None
         old_plan = self._plan
         old_ranks = self._ranks
@@ -48,6 +52,7 @@ class PlanNews:
 
 
 def shares_of(plan: Plan, ranks: Sequence[int]) -> list[Share]:
+    """Return each rank's stage, layers and number of micro-batches in a plan, for messages and events."""
     stage_of = plan.stage_of()
     micro_batches = plan.micro_batches
     return [

@@ -58,6 +58,7 @@ class LoadedLM:
     loss_sum = staticmethod(next_token_loss)
 
     def __init__(self, model: Any, *, checks_loss: bool) -> None:
+        """Cut the script's model into layers, and check on a few tokens that they compute what the model does."""
         self._model = model.get_base_model() if _is_instance(model, "peft", "PeftModel") else model
         if getattr(self._model, "is_quantized", False):
             raise model_error(
@@ -99,6 +100,7 @@ class LoadedLM:
         return json.loads(json.dumps(description, default=lambda x: sorted(x) if isinstance(x, set) else str(x)))
 
     def _cut(self, name: str) -> ListedLayer:
+        """Make the layer `name`, which shares its weights with the script's model; frozen ones become buffers."""
         originals = {path: self._model.get_submodule(path) for path in self._parts.modules_of(name)}
         copies = {path: copy_of(module, lambda same: same, shares_buffers=True) for path, module in originals.items()}
         layer = ModuleLayer(shell_of(self._model, self._parts, name, copies), name, self._parts)
@@ -142,6 +144,7 @@ def token_collator(dataset: object, collate: Collate | None) -> Collate | None:
 
 
 def _inputs_and_targets(collate: Collate, samples: list[Any]) -> Any:
+    """Collate samples, and split a transformers batch into its inputs and the next-token targets from its labels."""
     batch = collate(samples)
     if not isinstance(batch, Mapping):
         return batch

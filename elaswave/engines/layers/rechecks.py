@@ -82,6 +82,7 @@ class LayersRechecks:
         return self._member.is_exact and self.referee.checks_newcomers
 
     def note_commit(self, digest: int) -> None:
+        """Remember the committed state's digest for the checks before the next step."""
         self.num_compared = 0
         self._last_digest = digest
 
@@ -91,13 +92,14 @@ class LayersRechecks:
     # -- a recovery --------------------------------------------------------------------------------------------
 
     def standing(self) -> list[Any]:
-        """Return the rulings that this worker knows, with their version.
+        """Return the referee's rulings on wrong results that this worker knows, with their version, for a recovery.
 
         They travel with the survey, so that a failure costs no further message.
         """
         return [self._version, self.referee.rulings_so_far()]
 
     def note_standings(self, standings: Sequence[Any]) -> None:
+        """Store every member's `standing`, from which `after_recovery` takes the newest rulings."""
         self._standings = standings
 
     def after_recovery(self, digest: int) -> None:
@@ -142,13 +144,17 @@ class LayersRechecks:
         self._audits_sums = is_shared and is_drawn(member.config.training.seed, member.step + 1, self.referee.share)
 
     def _enforce(self, ruling: Ruling | None) -> None:
+        """Carry out the referee's ruling on a wrong result, if any. Collective; raises as `Referee.enforce` does."""
         if ruling is not None:
             self._member.world().barrier()
             self._version += 1
             self.referee.enforce(self._members, ruling)
 
     def _check_batch(self) -> Ruling | None:
-        """Have several teams compute the same micro-batch if this step is drawn; return any ruling on a difference."""
+        """Detect faulty hardware by letting several pipelines compute one micro-batch, in randomly drawn steps.
+
+        Returns the referee's ruling if their gradients differ, and otherwise None.
+        """
         member = self._member
         referee = self.referee
         seed = member.config.training.seed
@@ -176,7 +182,11 @@ class LayersRechecks:
         return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
 
     def _hold_inquiry(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
-        """Compute the tasks three more times, the last with a log of operations, and return the referee's finding."""
+        """Find out why pipelines got different gradients for one micro-batch, and return the referee's finding.
+
+        The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's
+        digest from the rounds that showed the difference.
+        """
         log = OperationLog()
         rounds = [self._compute(tasks), self._compute(tasks), self._compute(tasks, log)]
         evidence = None
@@ -188,7 +198,7 @@ class LayersRechecks:
         return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, needs_proof=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
-        """Return tasks that share no member.
+        """Return tasks that share no member, so that separate pipelines can compute the same micro-batch.
 
         Each step begins the choice with another task, so that every member has its turn.
         """
@@ -204,6 +214,7 @@ class LayersRechecks:
         return chosen
 
     def _own_team(self, tasks: Sequence[Task]) -> int | None:
+        """Return the index of the task in which this worker computes some layers, or None."""
         index = self._member.index
         return next((team for team, task in enumerate(tasks) if any(leg.member == index for leg in task.legs)), None)
 
@@ -246,7 +257,7 @@ class LayersRechecks:
     # -- sums --------------------------------------------------------------------------------------------------
 
     def new_audit(self) -> SumAudit | None:
-        """Return a new audit for a reduction of the present step, or None if the step isn't audited.
+        """Return an audit, which checks by digests that a reduction adds correctly; None if this step isn't audited.
 
         The audit's workers are all members.
         """

@@ -21,7 +21,7 @@ NAMED_MAX = 3  # parameters that an event names
 
 
 def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
-    """Encode for the vote how this member's gradients fit their scales."""
+    """Encode for the step's vote whether this member's gradients fit the ranges of their fixed-point sums."""
     config = engine.member.config
     if config.training.numerics is Numerics.FAST:
         return ()
@@ -30,6 +30,7 @@ def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
 
 
 def needs_rescaling(engine: "LayersEngine", vote: Vote) -> bool:
+    """Return whether the step must be computed again, as gradients were too large or small for their scales."""
     if not vote.fit:
         return False
     too_large, too_small = scales.decode(vote.fit, _exponents(engine), squared=_sums_squares(engine))
@@ -58,6 +59,10 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
 
 
 def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: Sequence[int]) -> None:
+    """Record the event that a step is computed again, with the parameters whose fixed-point scale changes.
+
+    `tops` has, per parameter, the exponent of the power of two just above its largest gradient.
+    """
     old = _exponents(engine)
     new = new_scales.of(squared=_sums_squares(engine))
     changed = [index for index in range(len(tops)) if old.get(index, 0) != new.get(index, 0)]
@@ -82,7 +87,10 @@ def common_exponent(engine: "LayersEngine") -> int:
 
 
 def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
-    """Return (start, stop, exponent) for all elements of this member's shard; empty if all scales are 1."""
+    """Return the scales that turn this shard's fixed-point sums into floats, as (start, stop, exponent) in the shard.
+
+    The list is empty if all scales are 1.
+    """
     exponents = _exponents(engine)
     if not exponents:
         return []

@@ -284,9 +284,10 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
-    """Return the digest of the shards that this worker serves, followed by that of their weights in each unit.
+    """Return this worker's part of the digests that verify a state before it is restored.
 
-    Their sum over all servers is the digest of the whole state.
+    First comes the digest of the shards that this worker reports for (`Origin.servers`), then that of their weights in
+    each unit. The sum over all workers is the digest of the whole state.
     """
     bounds = stage.layers.table.unit_bounds
     dtype = stage.weights.dtype
@@ -339,7 +340,7 @@ def _planned_layout(engine: "LayersEngine") -> Layout:
 
 
 def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
-    """Return whether the layout can stay, as only replacements need state, each that of its predecessor.
+    """Return whether survivors can keep their shards, as each replacement takes exactly its predecessor's place.
 
     All members come to the same answer.
     """
@@ -363,6 +364,7 @@ def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShard
 
 
 def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
+    """Allocate this worker's shard and snapshots for the present plan, unfilled; `number` identifies the layout."""
     assert engine.optimizer is not None
     member = engine.member
     stage = engine.stage
@@ -443,7 +445,7 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
 
 
 def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[str, list[int]]]:
-    """Give every member its missing weights, from the master weights of the old shards.
+    """Give every member the weights that it lacks for its new layers, from the old shards. Collective.
 
     Returns bytes received here, and by worker id the units for which it has gradient sums set aside.
     """
@@ -481,7 +483,11 @@ def _make_migration(
     set_aside: Mapping[str, Sequence[int]],
     weight_bytes: int,
 ) -> Migration:
-    """Prepare the transfer of shards into the new layout, and start to send the gradient sums that were set aside."""
+    """Prepare the background transfer of the optimizer's shards from `origin` into the new layout.
+
+    Gradient sums of layers that workers no longer hold (`set_aside`: their units, by worker id) start on their way at
+    once. `weight_bytes` were received already, and are only reported.
+    """
     index_of = {worker_id: index for index, worker_id in enumerate(engine.plan.worker_ids)}
     placements = ((shard, index_of[holder]) for shard, holders in enumerate(origin.holders) for holder in holders)
     kept_copies = set(placements if shards.layout_number == origin.layout_number else ())
@@ -500,6 +506,7 @@ def _make_migration(
 
 
 def _remap_shards(engine: "LayersEngine", shards: LocalShards, origin: Origin) -> Remap:
+    """Prepare the transfer that fills the new shards from `origin`; a worker that keeps its shard only sends."""
     move = origin.layout, shards.layout, origin.holders, engine.plan.worker_ids
     if shards is origin.source:
         plan, target = diff(*move), NO_TARGET

@@ -76,7 +76,10 @@ def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Shar
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
-    """Return the update from which holders compute the next version of a snapshot; see `ShardCopy`."""
+    """Pack what holders need to repeat the optimizer's step on a snapshot; see `ShardCopy`.
+
+    That is the gradient, and as a second row the weights to `start` from, if they differ from the committed ones.
+    """
     row = as_float(gradient)
     return row[None] if start is None else torch.stack([row, start.to(row.device)])
 
@@ -104,6 +107,7 @@ class LocalShards:
     digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
     def offers(self) -> tuple[ring.ShardOffer, ...]:
+        """List the versions of shards that a recovery can get from this worker; none until the layout is verified."""
         return self.pool.offers(self.optimizer.versions) if self.is_proved else ()
 
     def state(self, shard: int, version: int) -> ShardSlot:
@@ -163,11 +167,19 @@ class LocalShards:
         scalars: Scalars,
         exchange: DeviceExchange | None,
     ) -> tuple[ShardSlot, int, ShardDigests]:
-        """Compute the next version of the own shard, and start to send the update to the holders of its snapshots.
+        """Step the optimizer on the own shard, and start to send the update to the holders of its snapshots.
 
-        Returns the new version, with `scalars` added; the digest of the old version, or 0 if `settings` turn it off;
-        and the digests of the new one. From a device without an `exchange`, no update is sent; the new state follows
-        during the next step: commits would wait long for gradients that travel through the host.
+        From a device without an `exchange`, no update is sent, as commits would wait long for gradients that travel
+        through the host; the new state follows during the next step.
+
+        Args:
+            scale: the factor for the gradient, which also clips it.
+            start: weights to start from in place of the committed ones, if any.
+            scalars: state that is not per element, to be stored with the new version.
+            exchange: sends the update from device to device.
+
+        Returns:
+            The new version; the digest of the old one, or 0 if `settings` turn it off; and the digests of the new one.
         """
         optimizer = self.optimizer
         is_on_device = isinstance(optimizer, DeviceOptimizer)
@@ -200,7 +212,7 @@ class LocalShards:
             self.pool.start_state(*self.optimizer.committed_slot())
 
     def catch_up(self, alive: Collection[str]) -> None:
-        """Compute the newest version of lost members' shards, where it had not arrived.
+        """Apply the last update to snapshots whose owner is not `alive`, so that its newest state can be restored.
 
         Copies of others keep an older version instead, in case that a newer one is damaged. A damaged copy stays as it
         is, as its next version would be damaged without anybody noticing.
@@ -261,6 +273,7 @@ class ShardedState:
         return self._migration
 
     def kept_shards(self) -> list[LocalShards]:
+        """Return this worker's shards in the current layout and, until the next commit, in the one before."""
         return [shards for shards in (self._current, self._previous) if shards is not None]
 
     def next_number(self, epoch: int) -> int:

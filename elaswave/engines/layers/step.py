@@ -222,7 +222,11 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
 
 
 def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares: bool) -> tuple[float, float]:
-    """Return the gradient's norm, and the factor that clips the gradient and corrects for the targets that count."""
+    """Return the gradient's norm, and the factor for the gradient, which clips it and makes it a true mean.
+
+    Losses were divided by a nominal number of targets, which the vote corrects. `exponent` is that of the fixed-point
+    scale in which the vote has summed the squares.
+    """
     norm = norm_from_limbs(vote.limbs, exponent)
     if sums_squares:  # squares of gradients are normalised already, and must not be clipped
         return norm, 1.0
@@ -289,12 +293,17 @@ def _reduce_shard(
 
 
 def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers: Sequence[int]) -> None:
+    """Record in the audit what this member contributes to each receiver's range of a bucket, before the reduction."""
     for receiver, ranges in zip(receivers, spans, strict=True):
         for start, stop in ranges:
             audit.add_part(receiver, [(start, stop)], addends[start:stop])
 
 
 def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
+    """All-reduce the members' ballots, and return the result: the step's loss, gradient norm and damage counts.
+
+    Raises CorruptState unless every micro-batch was counted exactly once.
+    """
     member = engine.member
     ballot = _fill_in_ballot(engine, gradient)
     spans = sorted(ballot.gradient_spans.items())

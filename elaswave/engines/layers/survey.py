@@ -174,6 +174,7 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
 
 
 def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
+    """Decode from a member's `_own_report` what it has computed of the interrupted step."""
     spans_by_micro_batch = {int(micro_batch): tuple(map(tuple, spans)) for micro_batch, spans in row["done"].items()}
     return ComputedWork(
         step=row["step"],
@@ -224,6 +225,11 @@ def _short_digest(value: object) -> str:
 
 
 def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
+    """Return this worker's contribution to a recovery's `Survey`, as JSON values.
+
+    It tells which shards the worker has, except the `damaged` ones, what it has computed of the interrupted step, and
+    the values that must be equal on all members.
+    """
     offers = [offer for shards in engine.state.kept_shards() for offer in shards.offers() if offer not in damaged]
     listed = engine.stage.layers.listed
     return {

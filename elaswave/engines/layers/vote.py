@@ -200,6 +200,7 @@ def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) 
 
 
 def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
+    """Raise CorruptState unless the summed ballots have each micro-batch's loss and gradients exactly once."""
     problems = list[str]()
 
     def check(counts: np.ndarray, wanted: int, rule: str) -> None:
@@ -256,6 +257,7 @@ def adjusted_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Ten
 
 
 def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    """Move the routers' biases within `shard`, which has the elements `ranges`, to balance the experts' loads."""
     rates = stage.layers.bias_rates
     for index, (start, stop) in _row_bounds(stage, rates).items():
         bias = stage.layers.table.parameters[index]
@@ -267,6 +269,7 @@ def _update_biases(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], v
 
 
 def _renormalize(stage: Stage, shard: torch.Tensor, ranges: Sequence[Range], vote: Vote) -> None:
+    """Apply `max_norm` within `shard`, which has the elements `ranges`, to rows that any member has renormalised."""
     counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
     for index, (start, stop) in _row_bounds(stage, stage.layers.norm_limits).items():
         parameter = stage.layers.table.parameters[index]

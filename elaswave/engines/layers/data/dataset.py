@@ -154,6 +154,7 @@ class TaskSequence:
         return self._datasets[task].sample(index - self._first_samples[task])
 
     def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
+        """Let the task that these samples belong to make their batch; it is `batch` if the tasks have that method."""
         task = self._task_of(ids[0])
         dataset: Any = self._datasets[task]
         local = [index - self._first_samples[task] for index in ids]
@@ -163,6 +164,7 @@ class TaskSequence:
         return bisect_right(self._first_samples, index) - 1
 
     def task_span(self, step: int) -> tuple[int, int, int]:
+        """Return the first step, the first sample and the number of samples of the task that a step trains on."""
         task = bisect_right(self._first_steps, step) - 1
         return self._first_steps[task], self._first_samples[task], len(self._datasets[task])
 
@@ -221,6 +223,7 @@ def split_data(config: Config) -> tuple[Dataset, dict[str, Dataset]]:
 
 
 def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
+    """Split a task's data into the samples to train on, and `count` others for evaluation."""
     if getattr(dataset, "in_order", False):
         why = "nothing can be held out of a stream; give data with __len__ and __getitem__, and without in_order"
         raise ConfigError("data.held_out", count, why)
@@ -229,6 +232,12 @@ def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
 
 
 def _open_task(config: Config, source: str, path: str, section: str, number: int) -> Dataset:
+    """Open the data set of one task of the training, and check that it has enough samples.
+
+    Args:
+        section: the config section that names `source` and `path`, for messages.
+        number: the task's index: 0 for `data`, and from 1 for `data.switches`.
+    """
     if ":" in source:
         dataset = _open_custom(config, source)
     elif source in SOURCE_FACTORIES:
@@ -244,6 +253,7 @@ def _open_task(config: Config, source: str, path: str, section: str, number: int
 
 
 def _open_custom(config: Config, source: str) -> Dataset:
+    """Import and call the user's factory that `source` names as `module:name`, and return its data set."""
     dataset = call_factory("data.source", source, import_named("data.source", source, SOURCES), config)
     if any(hasattr(dataset, way) for way in ("__getitem__", "__iter__")):
         dataset = as_indexed_dataset(dataset, config.training.train_batch_size, config.training.seed)

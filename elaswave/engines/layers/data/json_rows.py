@@ -54,6 +54,7 @@ def _values(file: Path, text: TextIO) -> Iterator[Any]:
 
 
 def _parse(file: Path, text: str, first_line: int) -> Any:
+    """Parse JSON that begins in line `first_line` of a file, with None for NaN and Infinity; errors name the line."""
     try:
         return json.loads(text, parse_constant=lambda _: None)
     except json.JSONDecodeError as error:

@@ -35,6 +35,7 @@ class SampleIds(tuple[int, ...]):
 def sample_ids(
     *, seed: int, step: int, micro_batch: int, micro_batch_size: int, train_batch_size: int, num_samples: int
 ) -> tuple[int, ...]:
+    """Return the indices of a micro-batch's samples, in an order that `seed` shuffles anew for each epoch."""
     first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
     ids = []
     for position in range(first, first + micro_batch_size):
@@ -53,6 +54,7 @@ def permute(index: int, size: int, key: int) -> int:
 
 
 def _feistel(value: int, half_bits: int, key: int) -> int:
+    """Permute the numbers of `2 * half_bits` bits with a Feistel network that `key` selects."""
     mask = (1 << half_bits) - 1
     left = value >> half_bits
     right = value & mask

@@ -143,6 +143,7 @@ class TableColumn:
     column: str
 
     def values(self) -> Iterator[str]:
+        """Yield the column's value in each row below the header; raise ConfigError for a malformed row."""
         csv.field_size_limit(CELL_MAX)
         separator, is_spaced = self._find_separator()
         with self.file.open(encoding="utf-8") as opened:
@@ -166,6 +167,7 @@ class TableColumn:
                 raise ConfigError("data.path", self.name, why) from error
 
     def _check_row(self, row: Sequence[str], width: int, position: int, where: str) -> None:
+        """Raise ConfigError if a row has values beyond the header's `width`, or none at the column's `position`."""
         if any(map(str.strip, row[width:])):
             why = f"{where} has {len(row)} values for {width} columns; put texts with a separator in quotes"
             raise ConfigError("data.path", self.name, why)
@@ -197,6 +199,7 @@ class TableColumn:
         raise self._no_such_column(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
 
     def _position_in(self, header: Sequence[str]) -> int:
+        """Return the column's index in the header; among names that differ only in case, the exact one wins."""
         matches = [
             position for position, name in enumerate(header) if normalized_name(name) == normalized_name(self.column)
         ]
@@ -260,7 +263,7 @@ class UnreadableRows(ConfigError):
 
 
 def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
-    """Return an iterator over batches of a column's values, and whether the values are token ids.
+    """Read `data.column` from tables or JSON files; return batches of its values, and whether they are token ids.
 
     Keep the folder `scratch` until all are read.
     """
@@ -342,6 +345,7 @@ def _has_token_ids(dataset: Any, column: str) -> bool:
 
 
 def _checked_rows(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]:
+    """Return a batch of values, or raise ConfigError if one is missing; `first` rows precede the batch."""
     for number, row in enumerate(rows, first + 1):
         if row is None:
             raise ConfigError("data.column", column, f"row {number} has no value there; remove the row or fill it")
@@ -440,6 +444,7 @@ def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
 
 
 def _encoder(tokenizer: Any) -> Callable[[Any], Iterator[Any]]:
+    """Return a function from texts to the tokens of each; without a tokenizer, its bytes and a line end."""
     if tokenizer is None:
         return lambda texts: ([*text.encode(), ord("\n")] for text in texts)
     return lambda texts: (encoded.ids for encoded in tokenizer.encode_batch_fast(list(texts)))

@@ -83,9 +83,11 @@ class CollatedDataset:
         return self._load(ids, self.collated)
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
+        """Load these samples with seeded generators, and return the result of `use` for their list."""
         raise NotImplementedError
 
     def collated(self, samples: list[Any]) -> tuple[Any, Any]:
+        """Collate samples into (inputs, targets); raise ConfigError with advice if that fails."""
         try:
             batch = self._collate(samples)
         except (RuntimeError, TypeError, ValueError, KeyError) as error:
@@ -100,6 +102,7 @@ class CollatedDataset:
         return inputs, targets
 
     def check_sample(self, sample: Any) -> None:
+        """Raise ConfigError with advice unless the sample is a pair (input, target) or `collate` was given."""
         if not self._needs_pairs or (isinstance(sample, tuple | list) and len(sample) == 2):
             return
         if isinstance(sample, Mapping):
@@ -116,6 +119,7 @@ class CollatedDataset:
         return ConfigError("dataset", self._name, why)
 
     def digest(self, size: int, samples: list[Any]) -> str:
+        """Return a digest of the data set's class, `size` and a few samples, by which workers compare their data."""
         digest = hashlib.sha256(f"{self._name} {size}".encode())
         for sample in samples:
             for part in tree_leaves(self.collated([sample])):
@@ -235,6 +239,7 @@ class StreamDataset(CollatedDataset):
             self._kept.popitem(last=False)
 
     def _read_next(self) -> Any:
+        """Return the stream's next sample, starting it again at its end; raise ConfigError if it can't restart."""
         for _ in range(2):
             for sample in self._stream:
                 return sample
@@ -245,6 +250,7 @@ class StreamDataset(CollatedDataset):
 
 
 def _draws_nothing(dataset: Any) -> bool:
+    """Return whether a data set is known to draw no random numbers, so that loading it needs no seeding."""
     if type(dataset) is Subset:
         return _draws_nothing(dataset.dataset)
     return type(dataset) is TensorDataset or getattr(dataset, "repeatable", False)

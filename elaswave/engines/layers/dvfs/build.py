@@ -53,6 +53,7 @@ class _HardwareBackend:
     """Devices whose clocks are restored by this process, also at its exit, or by the restorer if it is killed."""
 
     def __init__(self, backend: str, ranges: Mapping[int, tuple[int, ...]]) -> None:
+        """Start the process that restores clocks after a crash; `ranges` has each device's allowed clocks in MHz."""
         self._ranges = ranges
         self._owner_pid = os.getpid()
         self._orders: list[Order] = []
@@ -88,10 +89,12 @@ class _HardwareBackend:
             atexit.register(self._at_exit)
 
     def _at_exit(self) -> None:
+        """Restore the clocks when the process that set them exits, but not when a fork of it does."""
         if os.getpid() == self._owner_pid:
             self.reset()
 
     def _restoring_orders(self) -> list[Order]:
+        """Return what the restorer process must do to give the devices their original clocks back."""
         raise NotImplementedError
 
     def _restore(self) -> None:
@@ -136,6 +139,7 @@ class Cpufreq(_HardwareBackend):
         return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
 
     def _restoring_orders(self) -> list[Order]:
+        """Return orders for the restorer process that write each core's present frequency limit back."""
         limits = [self._file(device, "scaling_max_freq") for device in self._ranges]
         return [{"path": str(limit), "text": limit.read_text().strip()} for limit in limits]
 
@@ -180,6 +184,7 @@ class Nvml(_HardwareBackend):
     """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], library: Any = None) -> None:
+        """Open these GPUs and lock them at their nominal clocks; `library` stands in for `pynvml` in tests."""
         self._settings = settings
         self._nvml = library or _library()
         try:

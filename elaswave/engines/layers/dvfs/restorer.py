@@ -26,6 +26,7 @@ class Restorer:
     """Carries out orders if this process dies before `close`; start it before changing any clock."""
 
     def __init__(self, orders: Sequence[Order]) -> None:
+        """Start the process that watches this one, and wait until it is ready; raise OSError if it doesn't start."""
         from elaswave.base import process_watch, processes  # not at the top: the small process can't import them
 
         with process_watch.ProcessWatch(os.getpid(), processes.started_ticks(os.getpid())) as watch:
@@ -50,6 +51,7 @@ class Restorer:
 
 
 def carry_out(orders: Sequence[Order]) -> None:
+    """Restore clocks as the orders say, by writing a file or unlocking GPUs; an order that fails is skipped."""
     for order in orders:
         try:
             if "path" in order:

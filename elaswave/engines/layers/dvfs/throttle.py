@@ -28,7 +28,7 @@ class Throttle:
 
     @contextmanager
     def at(self, mhz: int, device: torch.device) -> Iterator[None]:
-        """Stretch the computation in this context to its time at a clock."""
+        """Sleep after the computation in this context, so that it takes as long as it would at a clock of `mhz`."""
         began_s = self._clock.monotonic()
         yield
         if device != CPU:

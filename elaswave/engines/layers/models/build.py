@@ -147,6 +147,10 @@ class PretrainedModel:
         return self._shared_names.get((spec.name, name), f"{spec.name}.{name}")
 
     def _build_with_adapters(self, spec: LayerSpec, *, first: bool) -> nn.Module:
+        """Build a layer with frozen weights from the file and LoRA adapters; `first` marks the model's first layer.
+
+        With `model.adapter_hold`, the weights' importances are read, too, for the EWC penalty.
+        """
         config = self._config
         layer = self._build_with_weights(spec)
         importance = {}
@@ -160,6 +164,7 @@ class Adapted(nn.Module):
     """A layer with frozen weights, in buffers, and adapters; the `first` one gets no penalty with its input."""
 
     def __init__(self, layer: nn.Module, importance: Mapping[str, torch.Tensor], config: Model, *, first: bool) -> None:
+        """Freeze `layer`, and give its linear layers adapters; `importance` weighs their penalty, by weight's name."""
         super().__init__()
         self.layer = layer
         self.first = first

@@ -52,6 +52,7 @@ def unused_tokenizer_warning(config: Config) -> str:
 
 
 def _reads_bytes(config: Config) -> bool:
+    """Return whether the config trains on texts without a tokenizer, so that their bytes are the tokens."""
     data = config.data
     has_texts = any(task.source in TEXT_SOURCES for task in (data, *data.switches))
     return has_texts and not data.tokenizer and data.encoding != BINARY
@@ -101,6 +102,7 @@ def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mappi
 
 
 def _resumable(config: Config, run_folder: Path | None) -> Iterator[Path]:
+    """Yield the checkpoints that `checkpoint.resume` may refer to, the newest first."""
     resume = config.checkpoint.resume
     if not resume:
         return

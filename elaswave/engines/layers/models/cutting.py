@@ -77,7 +77,9 @@ def find_parts(model: Any, setting: str) -> PartNames:
 
 
 def shell_of(model: nn.Module, parts: PartNames, name: str, substitutes: Mapping[str, nn.Module] | None = None) -> Any:
-    """Copy the model without parameters, except for those of the layer `name`.
+    """Return a copy of the model that computes only the layer `name`; the other layers pass activations through.
+
+    The copy has no parameters but those of that layer.
 
     Args:
         substitutes: by name, modules to use in place of copies of the layer's submodules.
@@ -147,6 +149,7 @@ class ModuleLayer(nn.Module):
     """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
 
     def __init__(self, shell: Any, name: str, parts: PartNames) -> None:
+        """Make the layer `name` from its `shell`, the copy of the model in which only this layer computes."""
         super().__init__()
         self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
         self._is_trunk = name == parts.trunk
@@ -179,6 +182,10 @@ class ModuleLayer(nn.Module):
         return self._through_head(received) if self._is_head else self._through_trunk(received.keywords(), received)
 
     def _through_trunk(self, inputs: Mapping[str, torch.Tensor], received: Activations) -> Any:
+        """Run the model below its head, where only this layer computes, and return the next layer's input.
+
+        The mask, positions and routers' logits in `received` are passed on with the new hidden states.
+        """
         output = self._shell[0].base_model(**inputs, use_cache=False)
         result = received._replace(hidden=output.last_hidden_state)
         if self._has_router_loss and (logits := output.get("router_logits")):
@@ -187,6 +194,7 @@ class ModuleLayer(nn.Module):
         return tuple(result) if any(part.numel() for part in result[1:]) else result.hidden
 
     def _through_head(self, received: Activations) -> Any:
+        """Return the logits for the last hidden states; with a mixture of experts' auxiliary loss, that loss, too."""
         (shell,) = self._shell
         if not self._has_router_loss:
             return shell(inputs_embeds=received.hidden, use_cache=False).logits
@@ -211,6 +219,7 @@ def set_training(model: nn.Module, mode: bool) -> None:
 
 
 def _zero_loss(logits: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
+    """Stand in for the model's loss function, so that the loss it returns is the routers' loss alone."""
     return logits.new_zeros((), dtype=torch.float32)
 
 
@@ -237,6 +246,7 @@ def _test_activations(model: Any) -> torch.Tensor:
 
 
 def _part_names_of(model: Any) -> PartNames:
+    """Find the names of a model's embeddings, blocks, final norm and head; raise InseparableBlocks if that fails."""
     token = model.get_input_embeddings()
     head = model.get_output_embeddings()
     names = {id(module): name for name, module in model.named_modules()}
@@ -272,6 +282,7 @@ def _part_names_of(model: Any) -> PartNames:
 
 
 def _trunk_and_head(model: Any) -> PartNames:
+    """Name the parts for a cut into only two layers, the head and all the rest, for blocks that can't be separated."""
     names = {id(module): name for name, module in model.named_modules()}
     trunk = model.base_model_prefix
     head = names.get(id(model.get_output_embeddings()), "")

@@ -51,12 +51,14 @@ class StoredWeights:
             self._load()
 
     def fill(self, module: nn.Module, name: str) -> None:
+        """Copy the stored values into the parameters and buffers of `module`, whose path in the model is `name`."""
         tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
         with torch.no_grad():
             for key, value in self._values(tensors.keys()).items():
                 tensors[key].copy_(value)
 
     def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
+        """Return the stored tensors for those of these names that the files have."""
         if self._file_of is not None:
             values = {}
             for name in names & self._file_of.keys():
@@ -154,6 +156,10 @@ class CausalLM:
     """
 
     def __init__(self, config: Any, weights: Sequence[Path] = ()) -> None:
+        """Build the model of a transformers config without values, and find where to cut it into layers.
+
+        The files in `weights` are read when a layer is built; without them, initial values are random.
+        """
         transformers = import_transformers()
         make = partial(transformers.AutoModelForCausalLM.from_config, config, dtype=torch.float32)
         try:
@@ -188,6 +194,7 @@ class CausalLM:
     loss_sum = staticmethod(next_token_loss)
 
     def _build(self, name: str, number: int) -> ModuleLayer:
+        """Build the layer `name` with its initial weights, unless on the meta device; `number` keys its dropouts."""
         has_values = torch.get_default_device().type != "meta"
         shell = shell_of(self._cpu_model if has_values else self._meta_model, self._part_names, name)
         if has_values:

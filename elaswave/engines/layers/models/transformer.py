@@ -80,6 +80,7 @@ def keep_attributes(module: nn.Module, replacement: nn.Module) -> None:
 
 
 def set_streams(model: nn.Module, streams: MaskSource | None) -> None:
+    """Give all keyed dropouts of a model the source of their masks; with None they drop nothing."""
     for module in model.modules():
         if isinstance(module, StreamUser):
             module.streams = streams

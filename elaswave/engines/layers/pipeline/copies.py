@@ -79,6 +79,7 @@ def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Paramet
 
 
 def share_hooks(parameter: nn.Parameter, other: nn.Parameter) -> None:
+    """Let `other` use the gradient hooks of `parameter`, if that has any."""
     if parameter._backward_hooks and other._backward_hooks is not parameter._backward_hooks:
         other._backward_hooks = parameter._backward_hooks
 
@@ -136,6 +137,7 @@ class SkipInit(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
+        """Skip in-place operations on parameters, and clear `is_safe` if any other operation reads their values."""
         named = kwargs or {}
         first = args[0] if args else named.get("tensor")  # `nn.init` names what it fills
         if self.is_safe and isinstance(first, nn.Parameter) and _is_in_place(func):
@@ -185,10 +187,12 @@ class ListedModules:
         return list(by_id.values())
 
     def keep_initial(self) -> None:
+        """Hold on to the script's initial weights before training replaces them, as an early failure needs them."""
         if not self._initial and not self._has_begun:
             self._initial = {id(parameter): parameter.data for parameter in self.parameters()}
 
     def forget_initial(self) -> None:
+        """Free the initial weights once a step is committed, as no recovery goes back to them any more."""
         self._initial = {}
         self.loaded_weights = {}
         self._has_begun = True
@@ -276,6 +280,7 @@ class ChangeWatch:
     """Watches the buffers and parameters of one layer, which must share its buffers with no other module."""
 
     def __init__(self, name: str, module: nn.Module) -> None:
+        """Remember the layer's buffers as they are, packing the small ones together for a cheap comparison."""
         self._name = name
         self._num_passes = 0
         self._parameters = list(module.named_parameters())
@@ -295,6 +300,7 @@ class ChangeWatch:
         self._parameter_versions: list[int] = []
 
     def begin(self) -> None:
+        """Count a forward pass; if it is to be checked fully, remember large buffers and parameters for `end`."""
         self._num_passes += 1
         if self._checks_fully():
             self._large_before = [bytes_of(buffer).clone() for buffer, _ in self._large]
@@ -340,6 +346,7 @@ def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
 
 @contextmanager
 def refusing_changes(watches: Sequence[ChangeWatch]) -> Iterator[None]:
+    """Raise ConfigError if a forward pass in this context changes buffers or parameters of the watched layers."""
     for watch in watches:
         watch.begin()
     yield
@@ -352,11 +359,13 @@ def model_error(model: object, why: str) -> ConfigError:
 
 
 def check_layer(model: object, name: str, layer: nn.Module) -> None:
+    """Raise ConfigError with advice if a layer can't be trained in a pipeline, for instance with BatchNorm."""
     for problem in (*_parameter_problems(layer), *_module_problems(layer)):
         raise model_error(model, f"{name}{problem}")
 
 
 def _parameter_problems(layer: nn.Module) -> Iterator[str]:
+    """Yield why parameters of a layer can't be trained in a pipeline; each text continues the layer's name."""
     for name, parameter in layer.named_parameters():
         if is_lazy(parameter):
             yield f".{name} has no shape yet; give its sizes"
@@ -368,6 +377,7 @@ def _parameter_problems(layer: nn.Module) -> Iterator[str]:
 
 
 def _module_problems(layer: nn.Module) -> Iterator[str]:
+    """Yield why submodules of a layer can't be trained in a pipeline; each text continues the layer's name."""
     for name, module in layer.named_modules():
         path = f".{name}" if name else ""
         if isinstance(module, _BatchNorm):

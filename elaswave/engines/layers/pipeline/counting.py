@@ -70,6 +70,7 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
 
 
 def _on_device(loss: Any, device: torch.device) -> Any:
+    """Return a loss whose own tensors, such as class weights, are on the device; the given loss is unchanged."""
     if device == CPU:
         return loss
     if isinstance(loss, nn.Module):
@@ -108,7 +109,7 @@ def _summed(loss: Any, settings: Mapping[str, Any]) -> Callable[[Any, Any], torc
 
 
 def _count_targets(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets: torch.Tensor) -> TargetCount:
-    """Count targets as the divisor of torch's mean does."""
+    """Return the count by which torch's loss `name`, with these `settings`, would divide to get its mean."""
     weight = settings.get("weight")
     if settings.get("reduction") == "batchmean":
         size = len(output)
@@ -138,6 +139,7 @@ def _count_except(ignored: int, targets: torch.Tensor) -> int:
 def _sum_and_count_custom(
     loss: Callable[..., Any], device: torch.device, output: Any, targets: Any
 ) -> tuple[torch.Tensor, TargetCount]:
+    """Call a user's loss, and return its sum and target count; the targets are counted here if it gives no count."""
     result = loss(output, copy_to_device(targets, device))
     total, weight = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
     if not isinstance(total, torch.Tensor) or total.numel() != 1:
@@ -285,7 +287,10 @@ class Loss:
         return total / self._divisor
 
     def to_nominal(self, part: Number) -> Number:
-        """Convert the last `part` to the sum of its losses divided by the nominal number of targets."""
+        """Rescale the result of the last `part` to the divisor that all micro-batches share, `targets_per_step`.
+
+        The step's reported loss is added up from these values. Only `has_single_samples` makes a difference.
+        """
         self._output = None
         return part * (self._divisor / self.targets_per_step)
 

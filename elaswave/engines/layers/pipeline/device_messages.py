@@ -133,6 +133,7 @@ class DeviceMessages:
         return message.header_handle is not None and message.header_handle.done
 
     def _post_send(self, message: Message) -> None:
+        """Queue a message's tensors and their digest for sending, to start once the device has computed them."""
         assert message.computed is not None
         self._stream.wait_event(message.computed)
         for tensor in message.tensors:
@@ -182,6 +183,7 @@ class DeviceMessages:
         self._arrived[message.tag] = message
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
+        """Keep the transfers going until `done` is true; interrupt the attempt on all members at a timeout."""
         mesh = self._group.mesh
 
         def is_done() -> bool:

@@ -109,6 +109,7 @@ def protect_listed_module(module: nn.Module) -> None:
 
 
 def release_listed_module(module: nn.Module) -> None:
+    """Remove the hooks that `protect_listed_module` has put on a script's module."""
     vars(module).pop(OPEN_CALLS, None)
     for hooks in (module._forward_pre_hooks, module._forward_hooks):
         for key in [key for key, hook in hooks.items() if hook in (_before_call, _after_call)]:
@@ -117,6 +118,7 @@ def release_listed_module(module: nn.Module) -> None:
 
 
 def _before_call(module: nn.Module, inputs: object) -> None:
+    """Swap in copies of `max_norm` embeddings when the script calls its module, so that no weight changes."""
     if not isinstance(vars(module).get("forward"), _ForwardWithCopies):  # copies for computation have the same hooks
         stack = ExitStack()
         stack.enter_context(_with_copies(module, None))
@@ -124,5 +126,6 @@ def _before_call(module: nn.Module, inputs: object) -> None:
 
 
 def _after_call(module: nn.Module, inputs: object, output: object) -> None:
+    """Put back the embeddings that `_before_call` has replaced by copies."""
     if stacks := vars(module).get(OPEN_CALLS):
         stacks.pop().close()

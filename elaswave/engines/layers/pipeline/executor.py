@@ -96,7 +96,7 @@ def all_passes(micro_batches: Iterable[int], num_layers: int) -> Passes:
 
 
 def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> Passes:
-    """Return all passes of some tasks, or only those of these members."""
+    """Return the forward and backward passes that some tasks need, by layer; with `members`, only theirs."""
     passes = Passes()
     for task in tasks:
         for leg in task.legs:
@@ -139,6 +139,13 @@ class Executor:
         computed_passes: Passes | None = None,
         device_messages: DeviceMessages | None = None,
     ) -> None:
+        """Prepare to run the operations of one attempt at `step`.
+
+        Args:
+            mark_part: gives the context in which each pass runs, as `Member.part` does.
+            poll: called between operations, to keep background transfers going and detect failures.
+            computed_passes: a set to which finished passes are added, so that a recovery knows of them.
+        """
         self._stage = stage
         self._group = group
         self._step = step
@@ -177,7 +184,10 @@ class Executor:
             raise
 
     def _finish_local_work(self, operations: Sequence[Operation]) -> None:
-        """Complete the work that needs no other member after one has failed, as its gradients will be kept."""
+        """Complete the work that needs no other member after one has failed, as its gradients will be kept.
+
+        `operations` are the interrupted operation and the one after it.
+        """
         self._is_interrupted = True
         match operations:
             case (
@@ -192,6 +202,7 @@ class Executor:
     # -- computing ---------------------------------------------------------------------------------------------
 
     def _forward(self, op: Operation) -> None:
+        """Receive a micro-batch's activations, compute this leg's layers, and send the output on or keep the loss."""
         stage = self._stage
         received: Received = ()
         takes_gradient: tuple[bool, ...] = ()
@@ -216,6 +227,7 @@ class Executor:
             self._send_activation(op, op.next_member, outputs)
 
     def _backward_input(self, op: Operation) -> None:
+        """Compute the gradients of a leg's inputs, and send them back; those of its weights are queued for later."""
         gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
         began = self._stage.meter.now()
         with self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
@@ -234,7 +246,7 @@ class Executor:
             self._send_gradient(op, op.previous_member, input_gradients)
 
     def _backward_weight(self, op: Operation) -> None:
-        """Compute the postponed gradients of weights up to this one, unless that was done while waiting."""
+        """Compute the queued weight gradients up to those of `op`, unless that was done while waiting for a message."""
         while any(
             (postponed.micro_batch, postponed.start) == (op.micro_batch, op.start) for postponed in self._postponed
         ):
@@ -295,6 +307,7 @@ class Executor:
     # -- messages ----------------------------------------------------------------------------------------------
 
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
+        """Wait for a leg's inputs from the previous stage; return them, and which of them take a gradient."""
         tag = op.tag(op.leg - 1, back=False)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)
@@ -322,12 +335,14 @@ class Executor:
         return self._group.irecv(payload, peer, op.tag(op.leg, back=True)), views
 
     def _receive_on_device(self, messages: DeviceMessages, tag: int) -> tuple[Received, tuple[bool, ...]]:
+        """Wait for tensors from another device, computing postponed weight gradients until they have arrived."""
         self._between_operations()
         while self._postponed and not messages.has_arrived(tag):
             self._compute_postponed()
         return messages.receive(tag)
 
     def _send_activation(self, op: Operation, peer: int, outputs: Tensors) -> None:
+        """Start to send a leg's outputs to the next stage, and note the shapes of the gradients that will return."""
         tag = op.tag(op.leg, back=False)
         if self._device_messages is not None:
             self._device_messages.send(outputs, peer, tag)
@@ -367,7 +382,7 @@ class Executor:
         self._send(payload, peer, tag)
 
     def _send_arrived(self, *, wait: bool) -> None:
-        """Send tensors that have arrived from the device; `wait`: all of them, as others may wait."""
+        """Send the tensors whose copy from the device to the host is complete; with `wait`, wait for all copies."""
         while self._awaiting_host and (wait or self._awaiting_host[0][0].query()):
             arrived, send = self._awaiting_host.popleft()
             self._group.mesh.await_device(arrived)
@@ -377,7 +392,10 @@ class Executor:
         self._sends.append(self._group.isend(tensor, peer, tag))
 
     def _wait(self, handle: PendingMessage) -> bool:
-        """Wait for a message, computing postponed work in its order; returns whether the worker was idle by then."""
+        """Wait for a message, computing postponed weight gradients meanwhile.
+
+        Returns whether the worker was idle from the start, as only then the wait shows how long a message takes.
+        """
         self._poll()
         was_idle = not (handle.done or self._postponed)
         while self._postponed and not handle.done:

@@ -50,7 +50,10 @@ class StageGradients:
         self.sums: dict[BucketKey, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
 
     def hold(self, buckets: Buckets) -> None:
-        """Continue in a new layout: sums of other buckets are set aside, and unused memory is reused."""
+        """Switch to the buckets of a new plan, reusing memory where possible.
+
+        Sums of buckets that this worker loses are set aside, to be sent to their new owners.
+        """
         unused = [
             accumulator
             for key, accumulator in self.sums.items()
@@ -122,10 +125,12 @@ class StageGradients:
         return [*self.magnitudes.pending_reads(), *reads]
 
     def note_renormalized(self, index: int, rows: torch.Tensor) -> None:
+        """Mark the `rows` (a bool mask) that `max_norm` has renormalised in the embedding `index`, for the vote."""
         before = self.renormalized_rows.get(index)  # on the host, if a vote has read it before a member was lost
         self.renormalized_rows[index] = rows if before is None else before.to(rows.device, non_blocking=True) | rows
 
     def record(self, micro_batch: int, layers: Iterable[int]) -> None:
+        """Record that a micro-batch's gradients of these layers are in the sums, so that they count exactly once."""
         self.summed_layers.setdefault(micro_batch, set()).update(layers)
 
     def spans(self) -> Mapping[int, tuple[Range, ...]]:
@@ -142,6 +147,7 @@ class SummingSink:
         self._micro_batch = micro_batch
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Add a parameter's gradient to its sum, and track its magnitude; ignore parameters that need no sum."""
         target = self._targets.get(parameter)
         if target is None:
             return
@@ -151,7 +157,10 @@ class SummingSink:
         self._gradients.magnitudes.add([(target, self._micro_batch)], magnitudes)
 
     def add_load(self, bias: torch.Tensor, load: torch.Tensor) -> None:
-        """Count a router's choices together with its layer's gradients, so that they count once as well."""
+        """Add a micro-batch's tokens per expert (`load`) to the step's counts for the router with this `bias`.
+
+        It is done together with the layer's gradients, so that the tokens also count exactly once.
+        """
         if (target := self._targets.get(bias)) is not None:
             loads = self._gradients.expert_loads
             before = loads.get(target.index)  # on the host, if a vote has read it before a failure

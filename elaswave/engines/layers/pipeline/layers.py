@@ -42,6 +42,7 @@ class Layers:
     """
 
     def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
+        """Check the model's layers, and list their parameters in `table`, if possible without allocating weights."""
         self._model = model
         self.seed = seed
         self._entries = _entries_of(model)
@@ -198,6 +199,7 @@ class Layers:
         return Profile(costs=costs, unit_elements=self.table.unit_sizes(), users=self.table.users)
 
     def _values_to_load(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
+        """Return the values of parameter `index` from a state dict, or its initial values if the dict lacks it."""
         parameter = self.table.parameters[index]
         if (values := state.get(parameter.name)) is not None:
             return values.detach().float().clone()
@@ -230,6 +232,7 @@ class Layers:
         return module.train()
 
     def _build_unchecked(self, number: int) -> nn.Module:
+        """Build layer `number` from its LayerSpec, or copy its module, without comparing it with the table."""
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
             with _seeded(self.seed, number):
@@ -256,6 +259,7 @@ class Layers:
         return module
 
     def _build_without_values(self, number: int, spec: LayerSpec) -> nn.Module:
+        """Build a layer on the meta device if it allows that; raise ConfigError if `build` reuses parameters."""
         try:
             # SkipInit: otherwise torch would import its compiler for random numbers on the meta device
             with _seeded(self.seed, number), torch.device("meta"), SkipInit():
@@ -280,6 +284,7 @@ class Layers:
         return module
 
     def _parameter_uses(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
+        """Describe a layer's parameters for the table, each with a key that is equal for layers that share it."""
         entry = self._entries[number]
         ties = self._ties(number, skeleton, entry.ties) if isinstance(entry, LayerSpec) else None
         return tuple(
@@ -323,6 +328,7 @@ def _seeded(seed: int, number: int) -> Iterator[None]:
 
 
 def _entries_of(model: object) -> tuple[ListedLayer | LayerSpec, ...]:
+    """Return the layers of a model, which is a sequence or has `layers()`; raise ConfigError for anything else."""
     if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
         entries = list(model)
     elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
@@ -354,6 +360,7 @@ def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
 
 
 def _elements_multiplied(layer: nn.Module) -> int:
+    """Count the elements of a layer's weight matrices, without embeddings, as an estimate of its compute cost."""
     matrices = {
         id(parameter): parameter.numel()
         for module in layer.modules()

@@ -61,9 +61,14 @@ class Meter:
             output.register_hook(partial(self._note_gradient, layer))
 
     def _note_gradient(self, layer: int, gradient: torch.Tensor) -> None:
+        """Record that the backward pass has finished the layer above `layer`, whose output gradient has arrived."""
         self._stamps.append((layer + 1, self._now()))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+        """Record the time since `began` for a pass through the layers [start, stop) that has just ended.
+
+        `kind` is FORWARD, INPUT or WEIGHTS, and `work` the size of the micro-batch; see `MicroBatches.work`.
+        """
         if not self._is_on:
             return
         ended = self._now()
@@ -77,12 +82,15 @@ class Meter:
         return round(1e9 * self._wall())
 
     def note_message(self, sent_ns: int, work: float) -> None:
-        """Record a message that this worker was waiting for."""
+        """Record how long a message took that this worker was waiting for; `sent_ns` is the sender's wall time."""
         if self._is_on:
             self._new_messages.append((self.wall_ns() - sent_ns, work))
 
     def _split_by_layer(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
-        """Assign the time between two stamps to the layer of the later one; the rest to the last layer of the pass."""
+        """Divide the time of a pass among its layers, by the times at which each layer was finished.
+
+        The time after the last of these stamps goes to the last layer of the pass.
+        """
         stamps = [(layer, at) for layer, at in self._stamps if start <= layer < stop and at >= began]
         self._stamps.clear()
         before = began
@@ -115,9 +123,12 @@ class Meter:
     def report_layers(
         self, held_layers: Sequence[int], weights: Sequence[float], num_rows: int, slowdown: float = 1.0
     ) -> list[int]:
-        """Return the times and the work since the last report, as `LAYER_WORDS` integers per layer.
+        """Return the times and the work since the last report, as `LAYER_WORDS` integers per layer, for the planner.
 
-        Times that were not measured by layer are split in proportion to `weights`.
+        Args:
+            weights: the layers' costs, by which times that were not measured by layer are split.
+            num_rows: the number of layers to pad the report to, so that all members' reports have one length.
+            slowdown: the effect of the device's clock, which is taken out of the times.
         """
         position = {layer: number for number, layer in enumerate(held_layers)}
         table = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
@@ -154,6 +165,7 @@ class DeviceMeter(Meter):
         self._passes: list[_MarkedPass] = []
 
     def _mark(self) -> float:
+        """Record a timing event on the device, and return its index, which stands for the time until `commit`."""
         if not self._is_on:
             return 0.0
         self._marks.append(torch.Event(self._device, enable_timing=True))
@@ -166,6 +178,7 @@ class DeviceMeter(Meter):
         self._passes = []
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+        """Record a pass as `Meter.note_pass` does, but by device events, which `commit` turns into seconds."""
         if not self._is_on:
             return
         self._passes.append(_MarkedPass((kind, start, stop), int(began), int(self._now()), work, self._stamps.copy()))

@@ -49,7 +49,10 @@ class Mirror:
         return id(parameter) in self._parameters
 
     def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
-        """Adapt the script's parameters to a new layout: they share memory with the computation's, or have none."""
+        """Let the script's parameters share memory with the weights that this worker computes with; others get NaN.
+
+        `computing` has the parameters of each layer that this worker holds in the new layout.
+        """
         if not self._handles:
             for module in self._originals:
                 protect_listed_module(module)
@@ -119,6 +122,7 @@ class Mirror:
         self._noted_versions = []
 
     def _mark_missing(self, number: int, *, absent: bool) -> None:
+        """Make the script's modules of a layer raise when called while their weights are `absent`, or undo that."""
         for module in self._listed.originals[number]:
             if absent and module not in self._refusal_hooks:
                 vars(module)[ABSENT] = ELSEWHERE
@@ -132,6 +136,7 @@ class Mirror:
 
 
 def _refuse_if_absent(module: nn.Module, *_: object) -> None:
+    """Raise an error with advice when the script calls or saves a module whose weights this worker lacks."""
     if (why := vars(module).get(ABSENT)) is not None:
         raise Dismissed(why) if why == TOO_LATE else ConfigError("model", type(module).__name__, why)
 
@@ -162,6 +167,7 @@ class Replica:
                     self._unlisted_parameters.append((named[name], index))
 
     def bind(self, values: Callable[[int], torch.Tensor]) -> None:
+        """Point the parameters that aren't the script's own to `values`, a function of their index in the table."""
         for parameter, index in self._unlisted_parameters:
             parameter.data = values(index)
 

@@ -41,7 +41,11 @@ class SeededLayers:
         return output
 
     def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
-        """Compute some layers; again if one draws that has not drawn before, such as a dropout just turned on."""
+        """Call `compute`, which runs the layers `numbers`; repeat it with seeding if one drew unseeded numbers.
+
+        That happens when a layer has not drawn before, such as a dropout just turned on. `inputs` must be unchanged for
+        the repetition.
+        """
         saved = rng.SavedStates(self._generators)
         versions = [tensor._version for tensor in inputs]
         output = compute()
@@ -132,6 +136,7 @@ class DeferredProducts:
         self._products: list[_Product] = []
 
     def put(self, product: _Product) -> None:
+        """Keep a linear layer's data to compute its weight gradient later; with a sink, compute it at once."""
         if self._sink is None:
             self._products.append(product)
         else:
@@ -212,6 +217,7 @@ def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
 def _compute_product(
     weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
 ) -> None:
+    """Compute a linear layer's weight and bias gradients from its inputs and output gradient, into `sink`."""
     rows = _rows(gradient)
     sink.add_product(weight, rows, _rows(inputs))
     if bias is not None:
@@ -247,6 +253,7 @@ class _Linear(torch.autograd.Function):
     def backward(
         ctx: Any, *gradients: torch.Tensor
     ) -> tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]:
+        """Return the inputs' gradient; within this module's `backward`, those of weight and bias are deferred."""
         (gradient,) = gradients
         inputs, weight = ctx.saved_tensors
         wants_inputs, wants_weight, _ = ctx.needs_input_grad

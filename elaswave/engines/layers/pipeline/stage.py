@@ -73,7 +73,16 @@ class Stage:
         targets_per_step: int,
         checkpointing: bool = False,
     ) -> None:
-        """Make a stage without layers; losses and gradients are divided by the global batch's `targets_per_step`."""
+        """Make a stage that holds no layers until `hold` is called.
+
+        Args:
+            source: loads the samples of micro-batches.
+            streams: draws dropout masks by step and sample; `set_streams` connects a new layer to it.
+            make_accumulator: makes a buffer for gradient sums of a given size.
+            dtype: the dtype to compute in.
+            targets_per_step: the assumed number of targets in a global batch; losses and gradients are divided by it.
+            checkpointing: recompute activations in the backward pass.
+        """
         self.layers = layers
         self._source = source
         self._streams = streams
@@ -122,7 +131,10 @@ class Stage:
     # -- what is held ------------------------------------------------------------------------------------------
 
     def hold(self, held: Sequence[int], keys: Sequence[BucketKey], version: int) -> None:
-        """Hold these layers from now on, with the weights of this version that are here; `bind` puts them to use."""
+        """Switch to the layers `held` and the buckets `keys` of a new plan, building and dropping layers as needed.
+
+        Weights of the step `version` that are here already are kept; `bind` puts them to use.
+        """
         self._passes = {}
         if self.held_layers == tuple(held) and self.weights.buckets.keys == tuple(keys):
             return
@@ -140,6 +152,7 @@ class Stage:
             self._device_weights.hold(self._parameters, self.weights)
 
     def _add_layer(self, number: int) -> None:
+        """Build a layer that this worker holds from now on, and prepare it for training; its weights come later."""
         module = self.layers.build_for_computation(number, self._dtype)
         modules.split_linears(module)
         self._set_streams(module)
@@ -154,6 +167,7 @@ class Stage:
         self._modules[number] = module
 
     def _note_renormalized(self, indices: Mapping[Any, int], parameter: torch.Tensor, rows: torch.Tensor) -> None:
+        """Record the rows of an embedding that `max_norm` has renormalised, unless that was in an evaluation."""
         if not self._is_evaluating:
             self.gradients.note_renormalized(indices[parameter], rows)
 
@@ -214,6 +228,7 @@ class Stage:
         return held_all and not self.weights.missing_units(version)
 
     def drop_passes(self) -> None:
+        """Free the autograd graphs of micro-batches whose backward pass was not completed."""
         self._passes = {}
 
     def samples(self, step: int, micro_batch: int) -> tuple[int, ...]:
@@ -301,6 +316,7 @@ class Stage:
         return outputs
 
     def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
+        """Run the layers [start, stop) on `x`; `position`, the step and the samples, seeds their random draws."""
         times_layers = self.meter.should_time_layers(start)
         for number in range(start, stop):
             layer = partial(self._seeded_layers.call, number, position, self._modules[number])
@@ -332,7 +348,10 @@ class Stage:
     # -- backward ----------------------------------------------------------------------------------------------
 
     def tied_gradient_shapes(self, micro_batch: int, start: int) -> Shapes:
-        """Return the shapes of what the next leg will send back beside the gradients of the outputs."""
+        """Return the shapes of the tied weights' partial gradients that the next stage will send back, if any.
+
+        They travel only in steps that sum squared gradients; see `ties`.
+        """
         leg = self._passes.get((micro_batch, start))
         if leg is None or leg.ties is None or not leg.ties.received_sizes:
             return []
@@ -407,6 +426,7 @@ class Stage:
         return SummingSink(self.gradients, self._sum_targets(start, stop, missing), micro_batch)
 
     def _find_sum_targets(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
+        """Return where in the sums each parameter's gradient goes, for the `missing` layers within [start, stop)."""
         table = self.layers.table
         buckets = self.weights.buckets
         return {
@@ -416,5 +436,5 @@ class Stage:
         }
 
     def end_pass(self, micro_batch: int, start: int) -> None:
-        """End a pass that needs no gradients of weights."""
+        """Free a micro-batch's pass through the layers from `start`, when no gradients of their weights are needed."""
         self._passes.pop((micro_batch, start), None)

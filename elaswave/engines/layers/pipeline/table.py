@@ -110,6 +110,7 @@ def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> 
 
 
 def _parameter(uses: Sequence[tuple[int, ParameterUse]], names: Sequence[str], unit: int, start: int) -> Parameter:
+    """Make the table's entry for a weight from its `uses`, (layer, use); `start` is its place in the flat order."""
     first, first_use = uses[0]
     name = f"{names[first]}.{first_use.name}"
     for number, other in uses[1:]:

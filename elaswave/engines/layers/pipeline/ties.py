@@ -29,6 +29,7 @@ class CollectingSink:
         self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
     def take(self, parameter: torch.Tensor) -> torch.Tensor:
+        """Remove a parameter's gradient from the dict, and return it in float32; zeros if there is none."""
         gradient = self._gradients.pop(parameter, None)
         return torch.zeros_like(parameter, dtype=torch.float32) if gradient is None else dense(gradient).float()
 
@@ -50,6 +51,10 @@ class TiedGradients:
         stop: int,
         missing: Ranges,
     ) -> None:
+        """Find the tied weights whose partial gradients this pass receives from later layers or sends to earlier ones.
+
+        `parameters` are by layer; `missing` has the ranges of layers whose gradients the step still needs.
+        """
         tied = {index: weight for index, weight in enumerate(table.parameters) if len(weight.uses) > 1}
         needed_layers = set(within(missing, 0, stop))
         self._needed = {
@@ -70,7 +75,7 @@ class TiedGradients:
     def add_up(
         self, received: torch.Tensor | None, gradients: dict[torch.Tensor, torch.Tensor], deferred: DeferredProducts
     ) -> Tensors:
-        """Add this leg's parts to those received; returns what goes to the leg before.
+        """Add these layers' gradients of tied weights to the `received` ones; return those for the previous stage.
 
         The parts are taken out of `gradients` and `deferred`. Whole gradients are put into `gradients`.
         """

@@ -35,6 +35,7 @@ def traced_layers(config: Config, layers: Sequence[nn.Module]) -> list[LayerMemo
 
 
 def _sized_by_weights(layer: nn.Module, dtype: torch.dtype) -> LayerMemory:
+    """Return the part of a layer's memory that follows from its shapes alone: buffers and unsummed gradients."""
     linear = {module.weight for module in layer.modules() if type(module) is nn.Linear}
     trained = {parameter for parameter in layer.parameters() if parameter.requires_grad}
     return LayerMemory(

@@ -101,7 +101,10 @@ class Weights:
         self.versions[unit] = version
 
     def begin_version(self, provided: Mapping[BucketKey, torch.Tensor] | None = None) -> None:
-        """Invalidate all weights, and prepare memory for the next version, unless that of a bucket is `provided`."""
+        """Invalidate all weights, and prepare each bucket's memory to be filled with those of the next step.
+
+        Buckets in `provided` use the given tensor as their memory.
+        """
         self.await_arrival()
         self.versions = {}
         before_misaligned = self._misaligned
@@ -132,6 +135,7 @@ class Weights:
         return not (self._aligns and values.numel()) or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
 
     def _aligned_memory(self, unit: int) -> torch.Tensor:
+        """Allocate memory for a unit at the alignment it has in the whole model, on which rounding may depend."""
         start, stop = self.buckets.table.unit_bounds[unit]
         skipped = self._offset_bytes(unit) // self.dtype.itemsize
         return self._allocate(skipped + stop - start, self.dtype)[skipped:]
@@ -169,6 +173,7 @@ class Weights:
 
     @staticmethod
     def differing_units(units: Iterable[int], expected: Sequence[int], digests: Digests) -> list[int]:
+        """Return the units whose digest, begun by `start_digests`, is not the `expected` one."""
         results = digests.results()
         return [unit for unit in units if results.get(unit, 0) != expected[unit]]
 
@@ -177,6 +182,7 @@ class Weights:
             self.versions.pop(unit, None)
 
     def missing_units(self, version: int) -> list[int]:
+        """Return the units of this worker's buckets that lack the weights of step `version`; empty ones don't count."""
         bounds = self.buckets.table.unit_bounds
         return [u for u in self.buckets.units if bounds[u][0] < bounds[u][1] and self.versions.get(u) != version]
 
@@ -209,6 +215,7 @@ class DeviceWeights:
         self._bounds: Sequence[tuple[int, int]] = ()
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
+        """Take the device parameters of the layers of a new plan; the next `refresh` fills them all."""
         table = weights.buckets.table
         self._versions = {}
         self._parameters_by_unit = {}
@@ -231,6 +238,7 @@ class DeviceWeights:
         self._versions = {}
 
     def refresh(self, weights: Weights) -> None:
+        """Copy to the device the units whose version on the host differs from that on the device."""
         if self._versions == weights.versions:
             return
         for unit, version in weights.versions.items():
@@ -242,6 +250,7 @@ class DeviceWeights:
 
     @torch.no_grad()
     def put(self, unit: int, on_device: torch.Tensor, version: int) -> None:
+        """Copy a unit's flat weights, which are on the device already, into its parameters, and note their version."""
         if unit in self._parameters_by_unit:
             parameters = [
                 (start - self._bounds[unit][0], parameter) for start, parameter in self._parameters_by_unit[unit]

@@ -31,7 +31,7 @@ def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
 
 
 def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
-    """Return two choices of teams in which replicas lend each other workers.
+    """Return two ways to regroup the workers into pipelines after failures, by moving them between replicas.
 
     The first has as many complete replicas as possible, and the second has replicas of equal size.
     """
@@ -97,7 +97,7 @@ def _merge(team: Groups, other: Groups) -> Groups:
 
 
 def crowding(team: Groups) -> float:
-    """Return the layers of a team's busiest member, relative to its share of a full grid.
+    """Return how many times more layers a team's busiest member has than it would if no worker were missing.
 
     This assumes that stages get layers in proportion to their members.
     """
@@ -110,6 +110,8 @@ def team_size(team: Groups) -> int:
 
 def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
     """Return each team's number of micro-batches, so that the last team finishes as early as possible.
+
+    `paces` has each team's time per micro-batch.
 
     On ties, lower indices come first.
     """
@@ -124,7 +126,7 @@ def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ..
 
 
 def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
-    """Return the team of each micro-batch: the team that has the least work so far, relative to its share.
+    """Return a team for each micro-batch, given its `works`: the team with the least work so far for its share.
 
     On ties, lower indices come first.
     """
@@ -158,9 +160,10 @@ def route(
     costs: Sequence[float],
     speeds: Sequence[float] | None = None,
 ) -> tuple[Task, ...]:
-    """Assign every leg to the member of its stage with the least work; chunk c of a cut is computed by stage c % P.
+    """Return a task for each micro-batch, whose layers are divided at the bounds that `cuts` has for it.
 
-    Among equal members this is round-robin, so on a full grid a micro-batch stays within one replica.
+    Chunk c of a cut goes to stage c % P, and there to the member with the least work. Among equal members this is
+    round-robin, so on a full grid a micro-batch stays within one replica.
     """
     all_layers = ((0, len(costs)),)
     rows = ((micro_batch, path_through(bounds, len(stages)), all_layers) for micro_batch, bounds in enumerate(cuts))
@@ -170,7 +173,7 @@ def route(
 def retask(
     plan: Plan, missing: Mapping[int, Collection[int]], costs: Sequence[float], speeds: Sequence[float] | None = None
 ) -> tuple[Task, ...]:
-    """Return tasks that compute the gradients which no member has; `missing` has their layers by micro-batch.
+    """Return the tasks that finish an interrupted step; `missing` has the layers without gradients, by micro-batch.
 
     The layers stay at their stage of the plan.
     """
@@ -196,6 +199,7 @@ def retask(
 
 
 def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
+    """Return, per team, the path through the stages of each of its micro-batches in a plan."""
     stage_of = plan.stage_of()
     team_of = plan.team_of()
     paths: list[list[StagePath]] = [[] for _ in plan.teams]
@@ -223,9 +227,10 @@ def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
 
 
 def pass_costs(start: int, stop: int, missing: Ranges, cost_below: Sequence[float]) -> tuple[float, float, float]:
-    """Return the cost of each pass through layers [start, stop); `cost_below` has the cost below each bound.
+    """Return the costs of forward, input gradients and weight gradients for the layers [start, stop).
 
-    Gradients of inputs are needed down to the lowest layer whose gradient is missing.
+    `missing` has the ranges of layers whose gradient is needed; gradients of inputs are needed down to the lowest of
+    them. `cost_below` has the prefix sums of the layers' costs.
     """
     lowest = min(max(start, missing[0][0]), stop)
     weights = sum(cost_below[min(b, stop)] - cost_below[max(a, start)] for a, b in missing if a < stop and b > start)

@@ -27,9 +27,11 @@ class ClockProfile:
     knee_voltage: float = 0.7
 
     def slowdown(self, mhz: float) -> float:
+        """Return the time that work takes at a clock, as a multiple of that at the nominal clock."""
         return 1.0 - self.compute_share + self.compute_share * self.nominal_mhz / mhz
 
     def voltage(self, mhz: float) -> float:
+        """Return the voltage at a clock relative to the nominal one: linear above the knee, constant below it."""
         slope = (1.0 - self.knee_voltage) / (1.0 - self.knee)
         return max(self.knee_voltage, 1.0 + slope * (mhz / self.nominal_mhz - 1.0))
 
@@ -255,6 +257,7 @@ def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
 def _describe_clocks(
     request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]
 ) -> str:
+    """Say which clocks were raised or lowered, and the effect; `before` and `after` are (seconds, joules)."""
     nominal_mhz = request.nominal_mhz
     rows = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
     moved = {

@@ -103,6 +103,7 @@ class Plan:
         return micro_batches(self.tasks, len(self.worker_ids))
 
     def stages_by_team(self) -> tuple[tuple[tuple[int, ...], ...], ...]:
+        """Return the members of each stage of each team, indexed as [team][stage]."""
         team_of = self.team_of()
         members_by_team: list[list[list[int]]] = [[[] for _ in self.stages] for _ in self.teams]
         for stage, members in enumerate(self.stages):
@@ -156,7 +157,10 @@ def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int,
 
 
 def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
-    """Group units by the members that hold them, in order of the first unit."""
+    """Group the units of weights by the members that hold them, so that each group is reduced as one buffer.
+
+    `layers` has each member's layers. Buckets are in order of their first unit.
+    """
     members_by_layers: dict[tuple[int, ...], list[int]] = {}
     for member, member_layers in enumerate(layers):
         members_by_layers.setdefault(member_layers, []).append(member)
@@ -233,10 +237,11 @@ def cut(
 def fluid_cuts(
     costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
 ) -> tuple[tuple[int, ...], ...]:
-    """Return a cut for each micro-batch, such that their mean is the ideal fractional cut, within 1 / micro-batches.
+    """Cut the layers into stages differently for each micro-batch, to balance stages by fractions of a layer.
 
-    Each bound is the floor or the ceiling of its ideal. The micro-batches that get the ceiling are spread evenly (bit
-    reversal), and are the same for all bounds as far as possible, so that bounds within one layer never cross.
+    The mean of the cuts is the ideal fractional cut, within 1 / micro-batches. Each bound is the floor or the ceiling
+    of its ideal. The micro-batches that get the ceiling are spread evenly (bit reversal), and are the same for all
+    bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
     cut_by_step: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
@@ -263,9 +268,9 @@ def _bit_reversed(count: int) -> tuple[int, ...]:
 def fractions(
     costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return, per bound, the floor of its ideal place, and the number of micro-batches that get the ceiling.
+    """Find the fractional bounds that divide the layers' costs in proportion to the stages' `capacities`.
 
-    Each array is (P + 1,) int64.
+    Returns two (P + 1,) int64 arrays: each bound's floor, and the number of micro-batches that get its ceiling.
     """
     _check_costs_and_capacities(costs, capacities)
     if min(costs) <= 0:

@@ -68,9 +68,10 @@ def cuts_of(
     kind: CutKind,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Cuts:
-    """Return the cut of each of a team's `count` micro-batches; at least one cut.
+    """Return the cut, the bounds of the stages' layers, for each of a team's `count` micro-batches.
 
-    Memory is not checked for fractional cuts.
+    Stages get layers in proportion to their `capacities`. There is at least one cut, even if `count` is 0. Memory is
+    not checked for fractional cuts.
     """
     chunks = capacities * parallel.virtual_stages
     count = max(count, 1)
@@ -86,6 +87,7 @@ def cuts_of(
 
 
 def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
+    """Return the layers that each stage must hold: all that it computes in any of these cuts."""
     layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
     for bounds in set(cuts):
         for chunk, (start, stop) in enumerate(pairwise(bounds)):
@@ -155,7 +157,10 @@ def divide(
 def _shares(
     teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
 ) -> tuple[tuple[int, ...], float]:
-    """Return the number of micro-batches of each team, and the time at which the last team finishes."""
+    """Share the micro-batches between teams; return each team's number, and the time when the last finishes.
+
+    Shares start in proportion to the teams' sizes. `end_of_team` predicts a team's time for a number of them.
+    """
     shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.team_size(team) for team in teams]))
     ends = [end_of_team(team, count) for team, count in zip(teams, shares, strict=True)]
     for _ in range(EXCHANGES_MAX):
@@ -363,6 +368,7 @@ def _divide(config: Config, profile: Profile, ranks: Sequence[int], speeds: Sequ
 
 
 def check_stages(parallel: Parallelism, num_layers: int) -> None:
+    """Raise ConfigError if the model has too few layers to give one to every stage and virtual stage."""
     chunks = parallel.stages * parallel.virtual_stages
     if chunks > num_layers:
         pieces = f" of {parallel.virtual_stages} pieces" if parallel.virtual_stages > 1 else ""
@@ -372,6 +378,7 @@ def check_stages(parallel: Parallelism, num_layers: int) -> None:
 
 
 def describe_changes(previous: View | None, view: View) -> str:
+    """Say which ranks were lost, added or replaced since the previous view, as the start of a plan's reason."""
     if previous is None:
         return ""
     lost_ranks = [member.rank for member in absent_from(previous, view)]
@@ -383,6 +390,7 @@ def describe_changes(previous: View | None, view: View) -> str:
 
 
 def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+    """Say how workers, layers and micro-batches are divided among the stages, for a plan's reason."""
     num_tasks = len(division.tasks)
     counts = _micro_batch_counts(division.tasks, len(layers))
     each = f"{min(counts)} each" if min(counts) == max(counts) else f"{min(counts)}-{max(counts)} each"
@@ -437,6 +445,7 @@ class Policy:
     staggered: bool = False  # each stage steps, and begins the next step, without waiting for the others
 
     def config(self, config: Config) -> Config:
+        """Return the config with this policy's own pipeline schedule, if it has one."""
         if self.schedule is None:
             return config
         parallel = config.parallelism.model_copy(update={"schedule": self.schedule})

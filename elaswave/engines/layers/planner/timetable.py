@@ -84,6 +84,7 @@ class PipelineSimulation:
         self._started: list[int] = []
 
     def run(self) -> tuple[float, list[int]]:
+        """Simulate until no operation is left; return the end in ticks, and the operations in order of their start."""
         now = 0
         woken = list(range(len(self._running)))
         while True:
@@ -116,6 +117,7 @@ class PipelineSimulation:
         return PASSES * heappop(weights)[1] + WEIGHTS if weights else IDLE
 
     def _may_begin_forward(self, member: int) -> bool:
+        """Return whether the schedule lets a member start another forward, given those that await their backward."""
         limits = self._limits
         if limits.in_order and self._ready[member][FORWARD][0][0] != self._forwards[member][-1]:
             return False
@@ -260,6 +262,8 @@ def _simulate_tasks(
 
 
 def _at_speeds(legs: Legs, speeds: Sequence[float]) -> Legs:
+    """Return the legs with their times divided by the speed of the member that computes each."""
+
     def stretch(member: int, times: tuple[int, int, int]) -> tuple[int, int, int]:
         forward, inputs, weights = (math.ceil(ticks / speeds[member]) for ticks in times)
         return forward, inputs, weights
@@ -379,7 +383,7 @@ def _sender_of(op: Op) -> OpKey:
 
 
 def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
-    """Return the costs of layers in ticks, and the length of a tick in units of the costs."""
+    """Round the layers' costs to integer ticks for the simulation; return them, and the cost of one tick."""
     unit = 2.0 ** (math.frexp(max(costs))[1] - DIGITS)
     return [max(1, round(cost / unit)) for cost in costs], unit
 
@@ -387,7 +391,7 @@ def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
 def schedule_limits(
     schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "EarlyLegs", virtual_stages: int
 ) -> ScheduleLimits:
-    """Return the limits that a schedule sets for each of these members."""
+    """Return the simulation's rules for a schedule, such as how far each member's forwards may run ahead."""
     if schedule is Schedule.GPIPE:
         return ScheduleLimits(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
     waiting, held = _leg_limits(early, stages, members, virtual_stages)
@@ -405,7 +409,9 @@ def legs_of(
     ticks: Sequence[int],
     virtual_stages: int,
 ) -> tuple[Legs, EarlyLegs]:
-    """Return all legs of some tasks for the simulation, and their `EarlyLegs`.
+    """Flatten tasks into the simulation's input, one entry per leg (a member's run of layers for a micro-batch).
+
+    `ticks` has each layer's time. The second result is only needed for the limits of interleaved schedules.
 
     The legs of a task are adjacent, and members are numbered by their position in `members`.
     """
@@ -478,7 +484,7 @@ def _positions(keys: Sequence[int], *, first: int, reverse: bool) -> list[int]:
 def _leg_limits(
     early: EarlyLegs, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
 ) -> tuple[list[int], list[int]]:
-    """Return how many legs of each member may wait for their `I`, and how many it may hold until their `W`.
+    """Return how many forwards each member may have ahead of its input gradients, and of its weight gradients.
 
     The limits are those of a full grid, scaled to the members of the stage, but exceed the legs that a group has before
     its last round. So the first forward in order that has not started can always start, which prevents a deadlock.
