@@ -39,6 +39,7 @@ UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=expo
 
 
 def check_folder(config: Config, run_folder: Path | None) -> None:
+    """Raise ConfigError if checkpoints need a folder and have none, or if it is remote and not a path."""
     folder = checked_folder(config, run_folder)
     if folder is not None and folders.is_remote(folder):
         why = "a DeepSpeed job writes to paths only; name a folder that all hosts share"
@@ -70,6 +71,10 @@ def find_origin(member: Member, engine: Any) -> str | None:
 def _newest_of_earlier_runs(
     run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.DamageCheck
 ) -> Path | None:
+    """Return the checkpoint to resume from automatically: the newest of an earlier run with this name and model.
+
+    `shapes` identifies the model by its parameters.
+    """
     newest = (export.newest(run, damage) for run in folders.runs_before(run_folder, same_name=True))
     return next((folder for folder in newest if folder is not None and _shapes_in(folder) == shapes), None)
 
@@ -134,7 +139,10 @@ def _write_common_state(
 def _write_parameters(
     folder: Path, parameters: Parameters, ranges: Sequence[Range], source: TensorBlock, step: int
 ) -> dict[str, int]:
-    """Write the parameters that begin in one of the ranges, of which the source has all elements; returns the files."""
+    """Write this member's parameters into a universal checkpoint, and return the size of each file by its name.
+
+    They are the parameters that begin in one of the `ranges`; `source` has all their elements, one after another.
+    """
     first = 0
     sizes = {}
     for name, shape, start in parameters:
@@ -184,6 +192,7 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
 def _read_universal(
     folder: Path, zero: Any, layout: Layout, rank: int, step: int
 ) -> tuple[TensorBlock, list[dict[str, Any]]]:
+    """Read a rank's part of the state, and the scalars of each parameter group, from a universal checkpoint."""
     parameters = parameters_of(zero)
     kinds = {MASTER: torch.float32} | dict.fromkeys(export.kinds_of(folder, parameters[0][0]), torch.float32)
     target = TensorBlock(kinds, count(layout.ranges(rank)))
@@ -194,7 +203,7 @@ def _read_universal(
 
 
 def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> Layout:
-    """Return another partition of the same elements, in about equal parts, which splits no parameter."""
+    """Return a layout of `size` about equal shards that splits no parameter, so that one member can write each."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
     total = sum(math.prod(shape) for _, shape, _ in parameters)
     before = 0
@@ -255,6 +264,7 @@ def _read_native(
 
 
 def _native_scalars(rank_state: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return each parameter group's settings and step counters from a rank's file, as `set_scalars` takes them."""
     base = rank_state["base_optimizer_state"]
     groups = base["param_groups"] if isinstance(base, Mapping) else [{} for _ in base]
     return [

@@ -114,6 +114,7 @@ def read_config(config: Mapping[str, Any], source: str = "") -> ZeroConfig:
 
 
 def _typed_section(keys: Keys, name: str) -> Mapping[str, Any] | None:
+    """Take the `optimizer` or `scheduler` section, if there is one; raise ConfigError if it is malformed."""
     section = keys.take(name)
     if section is None or (isinstance(section, Mapping) and isinstance(section.get("params", {}), Mapping)):
         return section
@@ -121,6 +122,7 @@ def _typed_section(keys: Keys, name: str) -> Mapping[str, Any] | None:
 
 
 def _is_offloaded(offload: Keys) -> bool:
+    """Return whether an offload section names the CPU; raise ConfigError for other devices, such as NVMe."""
     device = offload.take("device", default="none")
     if device not in ("none", "cpu"):
         raise offload.error("device", device, 'has no counterpart here; use "cpu"')

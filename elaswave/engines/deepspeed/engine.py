@@ -57,6 +57,7 @@ class EngineProxy:
         return self.real.optimizer
 
     def set_real(self, real: Any) -> None:
+        """Forward to this newly built DeepSpeed engine; raise ConfigError unless it is of ZeRO stage 1 or 2."""
         if not hasattr(getattr(real, "optimizer", None), "single_partition_of_fp32_groups"):
             kind = type(getattr(real, "optimizer", None)).__name__
             why = "the engine that was built is not of ZeRO stage 1 or 2: set zero_optimization.stage"
@@ -99,7 +100,11 @@ class EngineProxy:
     def offer_micro_batches(
         self, step: int, micro_batches: Sequence[int], batches_per_step: int, num_ranks: int
     ) -> Iterator[int]:
-        """Yield this rank's micro-batches, each with its own random stream."""
+        """Begin a step, and yield the ids of this rank's `micro_batches`, seeding torch's generator for each.
+
+        Gradients are not reduced until `reduce_and_update`. Losses are scaled so that the step's gradient is the mean
+        over all `batches_per_step` micro-batches, even if the ranks have different numbers of them.
+        """
         ids = micro_batches or [0]  # DeepSpeed needs a gradient on every rank, so an idle one computes with factor 0
         self._loss_factor = num_ranks / batches_per_step if micro_batches else 0.0
         self._num_micro_batches = len(ids)
@@ -145,6 +150,7 @@ class EngineProxy:
         return self._num_step_calls == self._num_backward_calls == self._num_micro_batches
 
     def reduce_and_update(self) -> None:
+        """Let DeepSpeed reduce the gradients that were held back during the step, and then step its optimizer."""
         self._coalescing.close()
         self.real.step()
 
@@ -242,6 +248,7 @@ def disconnect() -> None:
 
 
 def _make_process_group(options: Any, _: Any) -> AnyDeviceProcessGroup:
+    """Make a process group when torch asks this backend for one: of all members, or of this worker alone."""
     assert _mesh is not None
     size = options.group_size
     num_members = _mesh.group(WORLD).size

@@ -38,6 +38,7 @@ REFUSED_KEYS = {  # by dotted key: why it is refused, and what to do
 
 
 def read(settings: str | Path | Mapping[str, Any]) -> dict[str, Any]:
+    """Return a DeepSpeed config as a dict, from a mapping or the path of a JSON file."""
     if isinstance(settings, Mapping):
         return dict(settings)
     try:
@@ -246,6 +247,7 @@ def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
 
 
 def _translate_block(key: str, block: Any) -> Overrides:
+    """Translate one block of a DeepSpeed config, such as `optimizer`, into overrides of ElasWave's config."""
     try:
         return BLOCKS[key](block)
     except ConfigError:
@@ -272,6 +274,7 @@ def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
+    """Translate DeepSpeed's `optimizer` block into `--optimizer.*` overrides of ElasWave's config."""
     kind, options = torch_optimizer_of(block)
     rate = f"--optimizer.lr={options.pop('lr', 1e-3)}"
     if kind != "AdamW":
@@ -295,6 +298,7 @@ def _scheduler_overrides(block: Mapping[str, Any]) -> Overrides:
 
 
 def _checkpointing_overrides(block: Mapping[str, Any]) -> Overrides:
+    """Translate an `activation_checkpointing` block into overrides; refuse options that move activations."""
     for key in ("partition_activations", "cpu_checkpointing"):
         if block.get(key):
             why = "use false: inputs of layers stay where they are"

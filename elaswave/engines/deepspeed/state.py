@@ -87,7 +87,10 @@ def kinds_of(zero: Any) -> dict[str, torch.dtype]:
 
 
 def copy_from_engine(zero: Any, layout: Layout, rank: int, target: TensorBlock) -> None:
-    """Copy a rank's part of the state into a block of `kinds_of`."""
+    """Copy a rank's master weights and optimizer state from DeepSpeed's optimizer `zero` into `target`.
+
+    `target` has a flat tensor for each entry of `kinds_of`.
+    """
     weights = zero.single_partition_of_fp32_groups
     for group, first, last in _group_spans(layout, rank):
         for name, tensor in target.tensors.items():
@@ -131,6 +134,7 @@ def scalar_state(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def set_scalars(zero: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
+    """Restore each parameter group's settings and step counters in the optimizer; the inverse of `scalars_of`."""
     for number, (group, stored) in enumerate(zip(zero.optimizer.param_groups, scalars, strict=True)):
         for name, value in stored["settings"].items():
             group[name] = tuple(value) if isinstance(group.get(name), tuple) else value
@@ -190,6 +194,7 @@ class KeptLayout:
         return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
+        """Return a version of a shard as the source of a transfer: this worker's own shard, or a snapshot here."""
         copy = self.own_shard if shard == self.rank else self.pool.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
@@ -217,7 +222,14 @@ class NewestState:
 
 
 def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool) -> NewestState | None:
-    """Find the newest version that the members have completely; None if the training has not begun on any member."""
+    """Find the newest step of which the members together have every shard, to restore it. Collective.
+
+    Returns None if the training has not begun on any member; if it has and shards are lost, raises Unrecoverable.
+
+    Args:
+        kept: this worker's shards and snapshots, in each layout that it still has.
+        has_begun: whether this worker knows that the job has had a state.
+    """
     rows = gather_json(group, [has_begun, [asdict(offer) for kept_layout in kept for offer in kept_layout.offers()]])
     offers = {
         worker: [ring.ShardOffer(**fields) for fields in offered]
@@ -270,6 +282,7 @@ def fetch_shard(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout
 
 
 def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
+    """Describe a kept step in JSON values, so that members without this layout can restore it; None if unknown."""
     if version not in kept.scalars:
         return None
     return {
@@ -358,6 +371,7 @@ class EngineState:
         return RestoredStep(step=newest.version, loss=newest.scalars["loss"], digest=new.digests[newest.version])
 
     def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
+        """Allocate this worker's shard and snapshots for the members of a view; `kinds` is as from `kinds_of`."""
         layout = layout_of(self._engine.zero, group.size)
 
         def make_copy(shard: int) -> ShardCopy:
@@ -368,6 +382,7 @@ class EngineState:
         return KeptLayout(layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool)
 
     def _scalars(self) -> dict[str, Any]:
+        """Return the unsharded state that a rebuilt engine needs: group settings, counters and the scheduler."""
         real = self._engine.real
         return {
             "groups": scalars_of(real.optimizer),
@@ -387,7 +402,7 @@ class EngineState:
         return [buffer.clone() for buffer in self._engine.real.module.buffers()]
 
     def _restore_buffers(self, newest: NewestState, group: Group) -> None:
-        """Copy the buffers of the first holder of the version to all members."""
+        """Give all members the model's buffers of the restored step, from the first worker that has shard 0."""
         source = group.members.index(newest.holders[0][0])
         stored = self._buffers.get(newest.version, [])
         for number, buffer in enumerate(self._engine.real.module.buffers()):

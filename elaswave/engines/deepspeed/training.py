@@ -56,6 +56,7 @@ class EngineSpeeds(Speeds):
         return [*speeds.spares_report(member, step), *times]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+        """Merge the times that all members reported with a step (`rows`, by rank), to detect stragglers."""
         self.standby = None
         if not rows[0]:
             return
@@ -140,6 +141,7 @@ class Training(Engine):
         self.member.reach(StepPart.BACKWARD)
 
     def on_micro_batch(self) -> None:
+        """Record how long a micro-batch took, after applying any injected slowdown; the proxy's `step` calls this."""
         clock = self.member.recorder.clock
         if self.member.slow_down is not None:
             self.member.slow_down(clock.monotonic() - self._micro_batch_began_s)
@@ -179,6 +181,7 @@ class Training(Engine):
         self.engine.reduce_and_update()
 
     def agree_on_step(self) -> StepResult:
+        """Copy the updated state for a recovery, and commit the step by exchanging its digest with all members."""
         member = self.member
         step = member.step + 1
         assert self.batch is not None
@@ -203,6 +206,7 @@ class Training(Engine):
         )
 
     def secure_step(self) -> None:
+        """Start to send the committed shard to the holders of its snapshots, and write a checkpoint if one is due."""
         member = self.member
         self.state.send_copies(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
@@ -239,6 +243,10 @@ class Training(Engine):
         return False
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
+        """Replace DeepSpeed's engine by one for the present members, and load the newest state into it. Collective.
+
+        The durations of the recovery's phases are added to `times`.
+        """
         group = self.member.world()
         with self.member.phase(Phase.RESTORE, times):
             if (interrupted := sys.exception()) is not None:
