@@ -48,6 +48,11 @@ class ReplicatedEngine(LoopEngine):
             self.saves_memory += ". Or use --training.numerics=compact, which saves 4 bytes per parameter"
 
     def keep(self, thing: Any, copies: int | None) -> None:
+        """Add an object to the job's state; see `Job.keep`.
+
+        With `copies`, an optimizer's state of each parameter stays on only `copies` + 1 workers, if the optimizer
+        updates each parameter independently.
+        """
         is_new = self.loop.kept.add(thing)
         if copies is None or not is_new or not isinstance(thing, torch.optim.Optimizer):
             return
@@ -60,6 +65,7 @@ class ReplicatedEngine(LoopEngine):
         return self.loop.kept.summed_parameters()
 
     def enter_loop(self, *, is_first_step: bool) -> None:
+        """Forget the weights' digests of an earlier loop; at its first step, check that the device has room."""
         self._weight_digests = None
         if is_first_step:
             kept = self.loop.kept
@@ -67,6 +73,7 @@ class ReplicatedEngine(LoopEngine):
             check_fit(self.member.config.training.numerics, kept.summed_parameters(), whole_optimizers)
 
     def share_newly_kept(self) -> None:
+        """Give the objects that were passed to `job.keep` since the last loop the first worker's values. Collective."""
         loop = self.loop
         kept = loop.kept
         workers = loop.workers
@@ -95,12 +102,14 @@ class ReplicatedEngine(LoopEngine):
         return state_of(self.loop) | {"holders": [holders.state_dict() for holders in self._holders]}
 
     def outdated_state(self) -> dict[str, Any]:
+        """Return a new worker's own model and optimizer state, whose memory is reused for the state it receives."""
         kept = self.loop.kept
         large = torch.nn.Module | torch.optim.Optimizer
         own_states = [kept.state_of(thing) if isinstance(thing, large) else None for thing in kept.objects]
         return {"beside": kept.extra_state(), "kept": own_states}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
+        """Continue, as a new worker, with the state that the first worker has sent; see `state_to_send`."""
         load_state(self.loop, sent)
         self.member.checkpoints.saved_step = sent["saved"]
         self.loop.status.main_id = sent["main"]
@@ -150,6 +159,11 @@ class ReplicatedEngine(LoopEngine):
         return STANDBY_SHARE * self.member.timings.step_s
 
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
+        """Move optimizer state that only some workers hold to the `staying` ones, as others have failed or leave.
+
+        Returns a function that switches to the new holders, to be called once all members have finished; None if
+        nothing has to change.
+        """
         handovers = [holders.reassign(self.loop.workers.ids, staying) for holders in self._holders]
         completions = [complete for complete in handovers if complete is not None]
 

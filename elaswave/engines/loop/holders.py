@@ -71,6 +71,7 @@ class Holders:
         return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def _assign(self, parameters: Sequence[nn.Parameter], ids: Sequence[str]) -> Table:
+        """Choose the holders of these parameters among the workers `ids`, balancing the estimated cost of a step."""
         # some optimizers multiply matrices with themselves
         costs = [parameter.numel() * (min(parameter.shape) if parameter.dim() == 2 else 1) for parameter in parameters]
         return assign(costs, ids, self._num_holders, self._workers.domains_of(ids))
@@ -84,6 +85,7 @@ class Holders:
         return [holders_by_id.get(id(parameter)) for parameter in self._parameters]
 
     def state_dict(self) -> dict[str, Any]:
+        """Return which workers hold each parameter's state, for a new worker; the state itself is not included."""
         return {"table": [list(holders) for holders in self._table], "crew": list(self._table_workers)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -146,7 +148,10 @@ class Holders:
             self._adopt_table(*workers.run_together(self._exchange_after_step))
 
     def _exchange_after_step(self) -> tuple[Table, tuple[str, ...]]:
-        """Distribute the new weights; returns the new assignment, and the members it is for."""
+        """Give all members the updated weights, and move optimizer state to new holders if members have changed.
+
+        Returns the holders of each parameter, and the members that they were chosen from.
+        """
         ids = self._workers.ids
         table = self._table
         holder_ranks = self._checked_holder_ranks(ids)

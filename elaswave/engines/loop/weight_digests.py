@@ -32,6 +32,7 @@ SliceDigests = dict[Any, int]  # by name of the weight and number of the slice
 
 @lru_cache(maxsize=2 * NUM_SLICES)
 def _slices_of(names: tuple[str, ...], forms: tuple[Form, ...], numbers: range) -> tuple[Piece, ...]:
+    """Describe the slices with these `numbers` of each named weight, as pieces that are digested separately."""
     pieces = list[Piece]()
     for number in numbers:
         for name, form in zip(names, forms, strict=True):
@@ -62,7 +63,11 @@ class WeightDigests:
         self._complete_step = 0  # after which all slices were read last
 
     def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
-        """Start to digest the weights after a step, and return the digests, whose `total` is that of `Kept.digest`."""
+        """Start to digest the weights after a step, so that workers can compare them; return the `Digests`.
+
+        Their `total` is that of `Kept.digest`. Of large frozen weights only one slice is read, unless `reads_all` is
+        set or they may have changed.
+        """
         frozen = self._frozen_among(weights)
         stamps = _stamps_of(frozen)
         if reads_all or stamps != self._stamps or not (self._are_steady and self._has_same_slice(frozen, step)):
@@ -85,6 +90,7 @@ class WeightDigests:
         return frozen if _bytes_of(frozen.values()) >= FROZEN_SHARE_MIN * _bytes_of(weights.values()) else {}
 
     def _digests_of(self, frozen: Weights, numbers: range) -> SliceDigests:
+        """Read the slices with these `numbers` of all frozen weights, and return their digests by (name, number)."""
         digests = Digests()  # no exchange is under way, and a commit must not be interrupted
         pieces = _slices_of(tuple(frozen), tuple(map(form_of, frozen.values())), numbers)
         digests.add_pieces(pieces, [*frozen.values()] * len(numbers))
@@ -96,7 +102,11 @@ class WeightDigests:
         return not frozen or self._digests_of(frozen, range(number, number + 1)).items() <= self._slices.items()
 
     def _read_all(self, frozen: Weights, stamps: dict[str, Hashable], step: int) -> None:
-        """Digest and remember all slices of the frozen weights, and note weights that changed under the same stamp."""
+        """Read the frozen weights completely, and remember the digests of their slices for the following steps.
+
+        A weight that has changed although its stamp (see `_stamps_of`) has not no longer counts as frozen. A warning
+        tells if the change may have gone unnoticed in earlier steps.
+        """
         slices = self._digests_of(frozen, range(NUM_SLICES)) if frozen else {}
         unwritten = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}
         changed = Counter(key[0] for key in slices if key[0] in unwritten and slices[key] != self._slices[key])
