@@ -83,12 +83,15 @@ class Timeouts:
 
     @property
     def minority_wait_s(self) -> float:
-        """How long a minority leaves the witness to a majority, which must notice the cut, fail over and take over."""
+        """How long the minority of a network partition waits before it takes the witness file and continues alone.
+
+        A majority that is alive must get there first: it has to notice the cut, fail over and take over.
+        """
         return self.failover_s + 2 * self.takeover_s
 
     @property
     def claim_s(self) -> float:
-        """How often the primary contacts seed addresses that are not in its roster."""
+        """How often the primary announces itself at the seeds (`--rdzv-endpoint`) that are no nodes of its job."""
         return self.grace_s / 4
 
 

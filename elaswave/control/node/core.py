@@ -157,6 +157,7 @@ class NodeCore:
         return replace(self.workers.report(), lacks_witness=bool(self._lacks_witness))
 
     def _pass_on_worker_actions(self, now: float) -> None:
+        """Move the actions that `NodeWorkers` has queued to this node's; its messages for the primary are routed."""
         while self.workers.actions:
             action = self.workers.actions.pop(0)
             if isinstance(action, ToPrimary):
@@ -165,6 +166,7 @@ class NodeCore:
                 self.actions.append(action)
 
     def _to_primary(self, now: float, message: msg.Message) -> None:
+        """Deliver a message to the primary, which may be this node; without a primary, the message is dropped."""
         if self.coordinator is not None:
             self._tell_coordinator(now, Coordinator.on_message, self.entry.node_id, message)
         elif self._primary_address is not None:
@@ -204,12 +206,14 @@ class NodeCore:
         self.advance(now)
 
     def renew_wait(self, now: float) -> None:
+        """Restart the primary's timeout for missing workers, if this node is the primary."""
         self._tell_coordinator(now, Coordinator.renew_wait)
 
     def stop_job(self, now: float) -> None:
         self._to_primary(now, msg.StopJob())
 
     def hello(self) -> msg.NodeHello:
+        """Return this node's first message to a primary: its workers, and the roster and view that it knows."""
         return msg.NodeHello(
             version=msg.VERSION,
             node=self.entry,
@@ -220,16 +224,19 @@ class NodeCore:
         )
 
     def dial_connected(self, now: float) -> None:
+        """Send the brief hello, as the connection to a possible primary has just opened."""
         self._primary_heard_at = now
         self.workers.report_is_due = False  # the hello carries the report
         self.actions.append(ToPrimary(self.hello().brief()))
 
     def dial_failed(self, now: float, error: ElasWaveError | OSError) -> None:
+        """Handle a failed attempt to reach a possible primary: go on searching, unless the error is fatal."""
         if (fatal_error := self.failover.failed(error)) is not None:
             self._end_with(now, fatal_error)
         self.advance(now)
 
     def link_closed(self, now: float) -> None:
+        """Handle the end of the connection to the primary, or to a candidate for it, by searching on."""
         if self.failover.dialling is not None:
             self.dial_failed(now, ConnectionResetError("the peer closed the connection"))
         elif self._primary_address is not None and self.coordinator is None:
@@ -238,6 +245,7 @@ class NodeCore:
             self.advance(now)
 
     def _lose_link(self, now: float) -> None:
+        """Close the connection to a primary that is silent or gone, and begin the search for a new one."""
         self.actions.append(CloseLink())
         self._primary_address = None
         self.failover.lost_primary(now)
@@ -253,6 +261,7 @@ class NodeCore:
         self.advance(now)
 
     def on_primary_message(self, now: float, message: msg.Message) -> None:
+        """Handle a message from the primary, or from a node that this one has dialled in search of it."""
         self._primary_heard_at = now
         if isinstance(message, msg.Redirect) and self.failover.dialling is not None:
             self.actions.append(CloseLink())
@@ -268,7 +277,11 @@ class NodeCore:
         self.advance(now)
 
     def _probe_witness(self, lineage: str) -> None:
-        """Find out whether this node can create the job's witness files; if it can't, tell the primary."""
+        """Find out whether this node can create the job's witness files; if it can't, tell the primary.
+
+        These files, on shared storage, decide which side of a network partition continues. `lineage` is the job's
+        random name.
+        """
         try:
             self._lacks_witness = self.witness(f"{lineage}-{self.entry.node_id}") is None
         except TimeoutError:
@@ -278,6 +291,10 @@ class NodeCore:
         self.workers.report_is_due |= self._lacks_witness
 
     def _handle_from_primary(self, now: float, message: msg.Message) -> None:
+        """Apply a decision of the primary, such as a new view or an eviction, to this node and its workers.
+
+        The primary may be this node's own coordinator.
+        """
         match message:
             case msg.NodeWelcome(index=index):
                 self.index = index
@@ -317,6 +334,7 @@ class NodeCore:
                 pass
 
     def _take_view(self, now: float, view: View, delta: msg.NewView) -> None:
+        """Adopt a view if it is newer, and pass it on to the workers; `delta` is the message that has brought it."""
         if self.view is not None and view.epoch <= self.view.epoch:
             return
         self.view = view
@@ -401,9 +419,10 @@ class NodeCore:
         self._tell_coordinator(now, Coordinator.connected, hello, host)
 
     def _review_held_hellos(self, now: float) -> None:
-        """Process the held hellos that can tell the primary nothing new, and ask one other node for its full hello.
+        """Admit the waiting nodes that know nothing new any more, and ask one of the rest for its full hello.
 
-        Nodes are asked one at a time: all may have the same view and roster, and reading each would take long.
+        A new primary holds a node's brief hello back while that node has a view or roster that the primary needs. Nodes
+        are asked one at a time: all may have the same view and roster, and reading each would take long.
         """
         for peer, (host, hello) in list(self._held_hellos.items()):
             if self.coordinator is None or not self.coordinator.learns_from(hello):
@@ -429,6 +448,7 @@ class NodeCore:
         self.actions += [ToPeer(peer, message) for peer in self._peers]
 
     def peer_closed(self, now: float, peer: int) -> None:
+        """Forget the closed connection of another node, and tell the coordinator that the node is disconnected."""
         self._redirected_peers.discard(peer)
         self._release_hello(peer)
         if (node_id := self._peers.pop(peer, None)) is not None:
@@ -471,7 +491,11 @@ class NodeCore:
         return not has_lease or now - self._rival[1] >= RIVAL_GRACE_S
 
     def seed_claims(self) -> list[tuple[msg.Address, msg.Claim]]:
-        """Return the primary's claims for the seeds that are not nodes of the job; empty on other nodes."""
+        """Return the messages by which the primary announces itself, each with its address; empty on other nodes.
+
+        They go to the seeds (`--rdzv-endpoint`) that are not nodes of the job, so that a node that starts there joins
+        this job.
+        """
         coordinator = self.coordinator
         return [] if coordinator is None else coordinator.seed_claims(self.failover.seeds, self.failover.own_address)
 

@@ -77,6 +77,7 @@ class Failover:
         self._job_may_run_at = self.now
 
     def found_primary(self) -> None:
+        """End the search, as a primary has admitted this node, or this node has become the primary."""
         self.searching = False
         self.has_found_primary = True
         self._queue = []
@@ -85,6 +86,7 @@ class Failover:
         self._problems = {}
 
     def lost_primary(self, now: float) -> None:
+        """Begin a new search for the primary, unless one is under way."""
         if not self.searching:
             self.searching = True
             self._searching_since = now
@@ -168,6 +170,11 @@ class Failover:
         return nodes if any(entry.node_id == self.node_id for entry in nodes) else ()
 
     def _targets(self) -> list[msg.Address]:
+        """Return the addresses to dial, in order, in one round of the search for the primary.
+
+        A node of the job tries the lost primary, then the nodes that would take over before it; any other node tries
+        its former peers, or else the seeds.
+        """
         entries = self._roster_entries()
         if not entries:
             return list(self.former_peers or self.seeds)
@@ -195,6 +202,7 @@ class Failover:
         ]
 
     def _end_round(self, now: float) -> Action | None:
+        """End a round of dialling that has found no primary: become the primary, give up, or schedule a retry."""
         self._in_round = False
         waited_s = now - self._searching_since
         if self._may_promote(waited_s):
@@ -208,6 +216,7 @@ class Failover:
         return None
 
     def _reason_to_give_up(self, now: float) -> ElasWaveError | None:
+        """Return the error that ends the search for the primary if it has taken too long; None to search on."""
         failover_s = self.timeouts.failover_s
         if self._roster_entries():
             # Many silent nodes make a round long. Whoever has answered in the first one may be the primary by now.
@@ -249,6 +258,11 @@ class Failover:
         return f"{self._problem}{self._problem_list}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
 
     def _may_promote(self, waited_s: float) -> bool:
+        """Return whether this node may become the primary, after searching for one for `waited_s` in vain.
+
+        It may not if a node with precedence has answered. To found a new job, it must listen at a seed, and wait the
+        longer, the later that seed is listed.
+        """
         if self._deferrals:
             return False
         if self._roster_entries():

@@ -22,6 +22,7 @@ class Waiters:
     _reports: dict[str, tuple[float, Await]] = field(default_factory=dict)
 
     def add(self, now: float, report: Await) -> None:
+        """Record a worker's report that it is blocked, keeping its earlier stack if the report has none."""
         self._reports = {by: entry for by, entry in self._reports.items() if now - entry[0] < AWAITED_S}
         if report.by in self._reports:
             self._reports[report.by] = now, replace(report, stack=report.stack or self._reports[report.by][1].stack)
@@ -52,6 +53,7 @@ def describe_hang(
 
 
 def _sections_of(waiters: list[Await], view: View | None) -> Iterator[str]:
+    """Yield a section of a hung worker's stacks file for each worker that waits for it."""
     for report in waiters:
         rank = None if view is None else view.rank_of(report.by)
         waiter = f"worker {report.by}" if rank is None else f"rank {rank}"

@@ -76,6 +76,8 @@ def can_do_without(
 ) -> bool:
     """Return whether the state survives if this worker ends, along with all others that have failed or are silent.
 
+    The node asks this before it kills a worker that seems dead; `verdict` is the sign that says so.
+
     All workers run the same script, so they may pause together, as in a garbage collection.
     """
     if worker.holders is None or view is None:

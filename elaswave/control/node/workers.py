@@ -110,7 +110,8 @@ class NodeWorkers:
     def announce(self, member: msg.WorkerRecord) -> None:
         """Make the node itself the one member for all its processes, which don't join.
 
-        Call it again to change the member's address.
+        Agents that restart all processes after a failure use this to tell each other their state, in the member's
+        address. Call it again to change that address.
         """
         previous = self._node_as_member
         is_in_a_view = previous is not None and previous.worker_id == member.worker_id and previous.member
@@ -126,6 +127,7 @@ class NodeWorkers:
         self.report_is_due = True
 
     def report(self) -> msg.Report:
+        """Return the state of this node's workers for the primary, which builds its views from such reports."""
         records = [self._node_as_member, *(worker.record() for worker in self._workers.values())]
         self._reported_num_starting = self._num_starting
         return msg.Report(
@@ -141,6 +143,7 @@ class NodeWorkers:
 
     @property
     def _num_starting(self) -> int:
+        """The number of local workers that are still starting; the primary gives them their own timeout."""
         if self.leaving or self.finished:
             return 0
         unready = [
@@ -175,6 +178,7 @@ class NodeWorkers:
         return None
 
     def on_message(self, now: float, worker_id: str, message: msg.Message) -> None:
+        """Handle a message from a local worker; any message also counts as a sign of life."""
         worker = self._workers.get(worker_id)
         if worker is None:
             return
@@ -266,6 +270,7 @@ class NodeWorkers:
         self.report_is_due = True
 
     def _dismiss(self, now: float, worker: Worker) -> None:
+        """Tell a worker to exit as it isn't needed: the job has finished, or this node is leaving."""
         reason = "the job has done its last step" if self.finished else "this node is leaving the job"
         self.turn_away(now, msg.Turned(turn=msg.Turn.DISMISSED, reason=reason, worker_id=worker.worker_id))
 
@@ -339,9 +344,9 @@ class NodeWorkers:
         self._tell_successor()
 
     def _tell_successor(self) -> None:
-        """Send the newest view to the local main worker, if that has not joined yet.
+        """Send the newest view to the local main worker, if that has not joined yet, and so gets no views otherwise.
 
-        A successor gets it only once the view shows that its predecessor has ended.
+        A successor, the process that replaces an ended main worker, gets it only once the view shows that end.
         """
         view = self._view
         worker = self._workers.get(self._main)
@@ -350,6 +355,7 @@ class NodeWorkers:
             self.actions.append(ToWorker(worker.worker_id, msg.Succession(view=view)))
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
+        """Give the local rank of an ended worker to an idle spare, if there is one and the rank isn't barred."""
         spare = next(iter(self._idle_spares()), None)
         if spare is None or local_rank in self._barred_ranks:
             return
@@ -426,6 +432,7 @@ class NodeWorkers:
         return self._dead[worker_id].final_step if worker_id in self._dead else None
 
     def has_finished(self, worker_id: str) -> bool:
+        """Return whether the job, or at least this worker, has done its last step."""
         return self.finished or self._fates.get(worker_id) is msg.Fate.FINISHED
 
     def spare_for(self, now: float, local_rank: int) -> tuple[int, str] | None:
@@ -461,6 +468,7 @@ class NodeWorkers:
                 self._dismiss(now, worker)
 
     def kill_rest(self) -> None:
+        """Kill the workers that are still in the job, when the time for a planned leave has run out."""
         self.actions += [Kill(worker.pid) for worker in self._workers.values() if not worker.has_ended]
 
     def view_arrived(self, now: float, view: View, delta: msg.NewView | None) -> None:
@@ -493,14 +501,15 @@ class NodeWorkers:
                     self._dismiss(now, worker)
 
     def coming_changed(self, coming: msg.Coming) -> None:
-        """Pass a correction of `View.coming` on to the local members that have that view."""
+        """Tell the local members of a view which of its free ranks will get a replacement, as that has changed."""
         members = [worker for worker in self._workers.values() if worker.sent_epoch == coming.epoch]
         self.actions += [ToWorker(member.worker_id, coming) for member in members if not member.has_ended]
 
     def _mark_interrupted(self, view: View) -> None:
-        """Mark the earlier views that a new view interrupts.
+        """Tell the workers in which earlier views no step can complete any more, given this new view.
 
-        A relink interrupts all of them, a failure only those that had the failed member.
+        They see that mark without reading a message. A view that reopens broken connections interrupts all earlier
+        ones, a failure only those that had the failed member.
         """
         if self._view is not None and view.relinks != self._view.relinks:
             self.actions.append(MarkInterrupted(range(view.epoch)))
@@ -556,6 +565,7 @@ class NodeWorkers:
             start.running_at = now
 
     def tick(self, now: float) -> None:
+        """Check the timeouts of all workers, of starting processes, and of the main worker's awaited successor."""
         for worker in list(self._workers.values()):
             self._check_worker(now, worker)
         for worker_id, start in self._starting.items():
@@ -626,7 +636,14 @@ class NodeWorkers:
     def _on_hang(
         self, now: float, worker: Worker, why: str, silent_s: float, *, is_silent: bool = False, is_needed: bool = False
     ) -> None:
-        """Save the stacks; then end the worker, or warn once for each point at which it hangs."""
+        """Save a hung worker's stacks, then kill it; or only warn, once for each point at which it hangs.
+
+        Args:
+            why: the text that says why the worker counts as hung.
+            silent_s: how long it has been silent, or has made no progress.
+            is_silent: it doesn't even send heartbeats.
+            is_needed: the state might be lost with it, so it is left running.
+        """
         only_warns = is_needed or self.timeouts.on_hang == "warn"
         if only_warns and worker.warned_at_points == worker.progress.points:
             return
@@ -643,6 +660,7 @@ class NodeWorkers:
             self._declare_dead(now, worker, evidence, silent_s)
 
     def _declare_dead(self, now: float, worker: Worker, evidence: str, silent_s: float = 0.0) -> None:
+        """Kill a worker whose process still lives, and treat that as its failure; `evidence` tells the user why."""
         worker.silent_s = silent_s if worker.rank >= 0 else 0.0
         self.actions.append(ToWorker(worker.worker_id, msg.Turned(turn=msg.Turn.FENCED, reason=evidence)))
         worker.killed_for = evidence

@@ -49,6 +49,7 @@ def _refusal(hello: msg.NodeHello, terms: msg.Terms, nodes: int, primary: msg.No
 
 
 def _start_time_text(stamp: str) -> str:
+    """Return a job's start time, such as `20260131-235959`, in words for a message; "earlier" if it is unknown."""
     if len(stamp) != len("20260131-235959"):
         return "earlier"
     day, time = stamp.split("-")
@@ -104,6 +105,7 @@ class Admission:
         return msg.Turned(turn=msg.Turn.REFUSED, reason=reason)
 
     def _why_too_large(self, hello: msg.NodeHello, nodes: Collection[KnownNode]) -> str:
+        """Return why the job would be too large with `nodes` and the sender of `hello`; empty if it wouldn't."""
         workers = hello.report.expected_workers + sum([node.report.expected_workers for node in nodes])
         return why_too_large(len(nodes) + 1, workers, self.open_files)
 

@@ -114,6 +114,10 @@ def _causes(names: Sequence[str]) -> list[str]:
 
 
 def _difference(name: str, expected: str | None, actual: str | None, in_reference: str) -> str:
+    """Describe one difference between a refused worker (`actual`) and the others (`expected`) for the user.
+
+    `in_reference` is the phrase for the others, such as "in the job".
+    """
     if name == DATA:
         return "its data set has other samples"
     if name == SCRIPT:
@@ -133,6 +137,7 @@ def _shape(shape: str | None) -> str:
 
 
 def _setting(name: str) -> str:
+    """Return the words by which a message names a setting, such as "the learning rate of parameter group 0"."""
     if name.startswith(_GROUPS):
         group, _, option = name.removeprefix(_GROUPS).partition(".")
         return f"the {_OPTIONS.get(option, option)} of parameter group {group}"
@@ -142,6 +147,7 @@ def _setting(name: str) -> str:
 
 
 def _remedy(names: Sequence[str], *, formed: bool) -> str:
+    """Return the advice for a worker that is refused as these settings differ; `formed`: the job has begun."""
     remedies = ["Start every worker with the same script, arguments and settings"]
     if formed:
         remedies.append("to start a separate job, use another port in --rdzv-endpoint")

@@ -40,20 +40,24 @@ class Timers:
     _checked_at: float = 0.0
 
     def start_takeover(self, now: float, view: View) -> None:
+        """Begin a new primary's wait for the known nodes to reconnect; `view` is the newest one of the old primary."""
         self.takeover_until = now + self.timeouts.takeover_s
         self._set_lacking_since(now if view.paused else None)
 
     def _set_lacking_since(self, since: float | None) -> None:
+        """Record since when the job has had too few workers to run; None if it has enough."""
         if since is None or self.lacks_workers_since is None:
             self.starting_s = 0.0
         self.lacks_workers_since = since
 
     def renew_wait(self, now: float) -> None:
+        """Restart the timeout for missing workers, if it is running."""
         if self.lacks_workers_since is not None:
             self.lacks_workers_since = now
             self.starting_s = 0.0
 
     def resumed(self, now: float) -> None:
+        """Restart the waits for other nodes after this process was suspended, and so couldn't hear them."""
         if self.takeover_until is not None:
             self.takeover_until = now + self.timeouts.takeover_s
         if self.minority_until is not None:
@@ -101,6 +105,7 @@ class Timers:
         return max(self.loss_due or 0.0, self.minority_until or 0.0)
 
     def published(self, now: float, view: View) -> None:
+        """Clear the timers that have delayed the view just published; if it is paused, time the wait for workers."""
         self.cut_since = None
         self.minority_until = None
         self.storage_until = None
@@ -127,6 +132,7 @@ class Timers:
 
     @property
     def next_deadline(self) -> float | None:
+        """The time at which the primary must decide again, even without news; None if no view is pending."""
         if self.takeover_until is not None:
             return self.takeover_until
         if self.storage_until is not None:  # the view is overdue, and every tick tries again
@@ -134,6 +140,7 @@ class Timers:
         return self.join_due if self.loss_due is None else self._earliest_loss
 
     def __bool__(self) -> bool:
+        """Return whether a timer is running, so that the primary must keep deciding even without news."""
         times = (self.takeover_until, self.loss_due, self.join_due, self.lacks_workers_since)
         return any(time is not None for time in times)
 
@@ -169,6 +176,7 @@ class Coordinator:
     ended: bool = False
 
     def __post_init__(self, now: float, lineage: str, view: View | None, roster: msg.Roster | None) -> None:
+        """Set up the primary of a new job, or after a failover, take over from the last known `roster` and `view`."""
         self.replicated = ReplicatedState(msg.Roster(lineage=lineage, terms=self.limits.terms))
         self._admission = Admission(self.limits.min_nodes, self.limits.open_files)
         self._suspect_limit = RateLimit(1, self.timeouts.heartbeat_s / 4)
@@ -183,11 +191,13 @@ class Coordinator:
             self._start_from(now, view)
 
     def _follow(self, now: float, roster: msg.Roster) -> None:
+        """Adopt an earlier primary's roster, and expect its nodes to reconnect."""
         self.replicated.follow(roster)
         for entry in roster.nodes:
             self._registry.await_node(now, entry)
 
     def _start_from(self, now: float, view: View) -> None:
+        """Continue from an earlier primary's view, if it is the newest known, and wait for its members' nodes."""
         own_node = self._registry.nodes.get(self.node_id)
         if self.replicated.start_from(view, 0 if own_node is None else own_node.entry.index):
             self._timers.start_takeover(now, view)
@@ -209,6 +219,10 @@ class Coordinator:
         return hello.view is not None and hello.view.epoch > view.epoch
 
     def claim(self, address: msg.Address) -> msg.Claim:
+        """Return the message by which this primary, which listens at `address`, announces itself to other nodes.
+
+        Two primaries compare these claims to decide which of them stays.
+        """
         view = self.replicated.view
         if view is None:
             return msg.Claim(node_id=self.node_id, address=address, lineage="", epoch=0)
@@ -218,6 +232,7 @@ class Coordinator:
     def seed_claims(
         self, seeds: Sequence[msg.Address], own_address: msg.Address
     ) -> list[tuple[msg.Address, msg.Claim]]:
+        """Return this primary's `claim` for each seed (`--rdzv-endpoint`) that is no node of the job."""
         node_addresses = {own_address, *(node.entry.address for node in self._registry.nodes.values())}
         return [(seed, self.claim(own_address)) for seed in seeds if seed not in node_addresses]
 
@@ -241,6 +256,7 @@ class Coordinator:
         return [Send(entry.node_id, welcome), *greeting]
 
     def on_message(self, now: float, node_id: str, message: msg.Message) -> list[Action]:
+        """Handle a message from an admitted node. Most are only noted here, and decided on in the next `tick`."""
         node = self._registry.record_message(now, node_id)
         view = self.replicated.view
         members = self.replicated.members
@@ -334,6 +350,7 @@ class Coordinator:
             actions.append(Send(node.entry.node_id, message))
 
     def _look_for_deadlock(self, now: float, view: View, actions: list[Action]) -> None:
+        """Add to `actions` the message that evicts one member, if members wait for each other in a cycle."""
         deadlock = self._wait_graph.deadlock(now, view)
         if deadlock is not None:
             victim, reason = deadlock
@@ -391,7 +408,9 @@ class Coordinator:
         return state
 
     def _take_witness(self, number: int, *, is_needed: bool) -> bool | None:
-        """Try to take the witness file with this number; see `witness` for the result.
+        """Try to take the witness file with this number, which lets only one side of a network partition continue.
+
+        Returns True if it is taken, False if another node has it, and None without shared storage.
 
         A storage error counts as having no witness, unless the witness `is_needed` or the storage stalls.
         """
@@ -417,9 +436,10 @@ class Coordinator:
             self._end(msg.Turn.ENDED, f"{needs}; it has waited {wait_s:g} s; {remedy}", actions)
 
     def _check_witness_is_shared(self) -> None:
-        """Let majorities decide partitions again if some node can't create witness files.
+        """Stop letting the witness file decide network partitions if some node can't create such files.
 
-        The primary takes the next witness for that, so that no node that misses the change can take it.
+        Majorities decide them from then on. The primary takes the next witness file for that, so that no node that
+        misses the change can take it.
         """
         roster = self.replicated.roster
         is_lacking = any(node.report.lacks_witness for node in self._registry.nodes.values())
@@ -465,6 +485,7 @@ class Coordinator:
         return self.replicated.roster_with(self.node_id, self._registry.entries(nodes_of(self.replicated.view)))
 
     def _give_up(self, reason: str, limit: str, actions: list[Action]) -> None:
+        """End the job as it has waited too long for workers; `limit` names the timeout setting that has run out."""
         view = self.replicated.view
         refused = len(self._admission.refused)
         if view is not None:

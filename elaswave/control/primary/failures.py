@@ -34,6 +34,7 @@ class Failures:
     _reported: dict[str, None] = field(default_factory=dict)
 
     def published(self, view: View) -> None:
+        """Remember the members of a newly published view, to tell later whether all of them have failed."""
         if view.members:
             self._members_by_epoch[view.epoch] = frozenset(view.worker_ids())
             self._start_errors.clear()
@@ -176,6 +177,10 @@ class Quarantine:
         self._members[worker_id] = location, now
 
     def left(self, now: float, worker_id: str, *, lost: bool) -> None:
+        """Record that a member is gone: a failure (`lost`) soon after joining counts against its place.
+
+        Any other end resets the count of that place, which is a local rank on a node.
+        """
         location, joined_at = self._members.pop(worker_id, (None, now))
         if location is None:
             return
@@ -215,6 +220,7 @@ class WaitGraph:
     _waits: dict[tuple[str, str], Wait] = field(default_factory=dict)
 
     def report(self, now: float, message: Await) -> None:
+        """Record a report that one worker waits for another; repeated reports of the same wait extend it."""
         key = message.by, message.worker_id
         previous = self._waits.get(key)
         if previous is None or previous.first_report.why != message.why or now - previous.last_at >= AWAITED_S:
@@ -253,6 +259,7 @@ class WaitGraph:
 
 
 def describe_deadlock(cycle: tuple[Wait, ...], name: Callable[[str], str], now: float) -> str:
+    """Return the message that says who waits for whom in a deadlock; `name` turns a worker id into words."""
     parts = [
         f"{name(wait.first_report.by)} waits for {name(wait.first_report.worker_id)} in {wait.first_report.why}"
         for wait in cycle
@@ -280,6 +287,7 @@ class Complaints:
     _reconnects: list[tuple[float, str]] = field(default_factory=list)
 
     def has_overdue(self, now: float) -> bool:
+        """Return whether some member was reported unreachable so long ago that the primary must act on it."""
         return any(now - at >= self.timeouts.reconnect_s for at in self._complained_at.values())
 
     def add(self, now: float, worker_id: str) -> None:

@@ -90,6 +90,7 @@ class Changes:
 
 
 def changes_in(state: MembershipState) -> Changes:
+    """Return what has changed since the newest view, such as failed and joining workers; the next view applies it."""
     view = state.view
     if view is None:
         return Changes(statuses={}, joiners=())
@@ -121,10 +122,11 @@ def changes_in(state: MembershipState) -> Changes:
 
 
 def _may_diverge(view: View, state: MembershipState) -> bool:
-    """Return whether some node may continue on its own, or may have done so, even if no member is unreachable.
+    """Return whether the job may split in two, or may have done so, even if no member is unreachable.
 
-    An evicted worker's node may miss the next view, a new primary may not know all nodes, and a node that has ended
-    may have continued as a minority before, while this one was suspended.
+    The next view then needs the witness file, where that decides partitions. An evicted worker's node may miss the next
+    view, a new primary may not know all nodes, and a node that has ended may have continued as a minority before, while
+    this one was suspended.
     """
     ended_nodes = {node_id for node_id, node in state.nodes.items() if node.standing is Standing.GONE}
     has_lost_node = any(
@@ -134,6 +136,7 @@ def _may_diverge(view: View, state: MembershipState) -> bool:
 
 
 def _succession(state: MembershipState, members: Sequence[ViewMember]) -> Succession:
+    """Return the main worker of a view with these members, and if that has ended, the successor to replace it."""
     reports = {node_id: node.report for node_id, node in state.nodes.items()}
     usable_nodes = {
         node_id
@@ -177,6 +180,7 @@ def lacks_processes(state: MembershipState) -> bool:
 
 
 def status_of(member: ViewMember, state: MembershipState) -> Status:
+    """Return whether a member of the newest view is alive, has failed, has ended as planned, or is unreachable."""
     node = state.nodes.get(member.node_id)
     if node is None:
         return Status.UNKNOWN
@@ -285,6 +289,7 @@ def _progress_of(node: NodeState) -> str:
 
 
 def _first_view(state: MembershipState) -> tuple[View | None, str]:
+    """Return a new job's first view and its reason; or None, and what the job still waits for."""
     missing = missing_to_form(state)
     if missing is not None:
         return None, missing
@@ -390,7 +395,9 @@ def assign_ranks(
 def coming_ranks(
     state: MembershipState, members: Sequence[ViewMember], vacancies: Sequence[Vacancy]
 ) -> tuple[int, ...]:
-    """Return the free ranks that will be filled, as some node has a local rank that is neither taken nor retired.
+    """Return the free ranks for which a replacement is coming, so that the members can decide to wait for it.
+
+    One is coming if some node has a local rank without a member, and still starts processes for it.
 
     As in `assign_ranks`, a node fills the ranks that it has lost, and then the lowest of the others.
     """
@@ -441,6 +448,7 @@ def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequ
 
 
 def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
+    """Return why a member is missing from the next view, as a suffix for that view's reason; empty if unknown."""
     node = state.nodes.get(member.node_id)
     if member.worker_id in state.evicted:
         match member.address.get("tcp"):
@@ -485,6 +493,7 @@ def quorum(changes: Changes) -> Quorum:
 
 
 def _majority(statuses: Mapping[str, Status]) -> Quorum:
+    """Return whether the reachable workers outnumber the unreachable ones (GO), tie with them (WITNESS), or not."""
     alive = sum(status is Status.ALIVE for status in statuses.values())
     unknown = sum(status is Status.UNKNOWN for status in statuses.values())
     if alive > unknown or unknown == 0:
@@ -495,7 +504,8 @@ def _majority(statuses: Mapping[str, Status]) -> Quorum:
 def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
     """Return the earlier live members that also count for the quorum until enough of them have seen `view`.
 
-    The result is empty if they are exactly the members of `view`.
+    This *electorate* keeps newcomers from outvoting them in a network partition. It is empty if they are exactly the
+    members of `view`.
     """
     if state.view is None:
         return frozenset()
@@ -507,7 +517,10 @@ def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
 
 
 def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
-    """Return whether every majority of the electorate contains a worker that has `seen` the newest view."""
+    """Return whether more than half of the electorate, the members of earlier views, have `seen` the newest view.
+
+    Every majority of them then knows that view, so they need no longer count for the quorum.
+    """
     return 2 * len(electorate & set(seen)) > len(electorate)
 
 
@@ -517,10 +530,10 @@ def all_resume(state: MembershipState) -> bool:
 
 
 def is_eligible_minority(changes: Changes) -> bool:
-    """Return whether this side of a partition has no quorum, but may continue if it takes the witness.
+    """Return whether this side of a network partition has no quorum, but may continue if it takes the witness file.
 
-    It needs a member of every view that the others may have: they can't commit a step with it, nor drop it without the
-    same witness.
+    It needs a member of every view that the other side may have: that side can't commit a step without this member, nor
+    drop it without the same witness file.
     """
     is_needed_by_others = Status.ALIVE in (changes.electors or changes.statuses).values()
     return changes.witness_decides and is_needed_by_others and quorum(changes) is Quorum.STOP

@@ -48,9 +48,14 @@ class NodeRegistry:
             )
 
     def await_member(self, now: float, member: ViewMember) -> None:
+        """Expect the node of a member to connect to this new primary, even if no roster has listed it."""
         self.await_node(now, msg.NodeEntry(node_id=member.node_id, host_id=member.host_id, index=len(self.nodes)))
 
     def register(self, now: float, hello: msg.NodeHello, host: str) -> msg.NodeEntry:
+        """Record a node that has connected from `host`, and return its roster entry, with its address and index.
+
+        A node that reconnects keeps its index.
+        """
         previous = self.nodes.get(hello.node.node_id)
         listener_host, port = hello.node.address
         index = previous.entry.index if previous else self._free_index(hello.node.index)
@@ -72,6 +77,7 @@ class NodeRegistry:
         return node
 
     def disconnected(self, now: float, node_id: str) -> None:
+        """Record that a node's connection has broken, and give it `reconnect_s` before it counts as unreachable."""
         node = self.nodes.get(node_id)
         if node is not None and node.disconnected_at is None:
             node.disconnected_at = now
@@ -82,6 +88,7 @@ class NodeRegistry:
             self.nodes[node_id].gone = True
 
     def resumed(self, now: float) -> None:
+        """Restart all nodes' timeouts after the primary's process was suspended, and so couldn't hear them."""
         self.resumed_at = now
         for node in self.nodes.values():
             node.heard_at = now
@@ -102,9 +109,11 @@ class NodeRegistry:
         self.standings = {node_id: self.standing(now, node) for node_id, node in self.nodes.items()}
 
     def standings_changed(self, now: float) -> bool:
+        """Return whether some node's liveness differs from that at the last `update_standings`, as after a timeout."""
         return any(self.standing(now, node) is not self.standings.get(node_id) for node_id, node in self.nodes.items())
 
     def standing(self, now: float, node: KnownNode) -> Standing:
+        """Return whether a node is live, may still reconnect, is unreachable, or is known to be dead."""
         if node.entry.node_id == self.primary_id and node.connected:
             return Standing.LIVE
         return examine_node(
@@ -129,6 +138,7 @@ class NodeRegistry:
             node.seen_epoch = max(node.seen_epoch, epoch)
 
     def nodes_with_epoch(self, epoch: int) -> set[str]:
+        """Return the ids of the nodes that are known to have the view with this number, or a later one."""
         return {node_id for node_id, node in self.nodes.items() if node.seen_epoch >= epoch}
 
     def live(self) -> list[tuple[str, KnownNode]]:
@@ -140,12 +150,14 @@ class NodeRegistry:
         return [(node_id, node) for node_id, node in self.nodes.items() if node.connected]
 
     def awaits_nodes(self) -> bool:
+        """Return whether some disconnected node still has time to reconnect."""
         return any(standing is Standing.PENDING for standing in self.standings.values())
 
     def may_lose_more_nodes(self, now: float, cut_since: float | None) -> bool:
-        """Return whether a node that counts as alive may turn out to be unreachable within a lease.
+        """Return whether a node that counts as alive is late with its heartbeat, and may soon prove unreachable.
 
-        A node that was heard since the cut was noticed doesn't count: of hundreds, some may be late at any time.
+        The primary then puts off judging a network partition, which it has noticed at `cut_since`. A node that was
+        heard since then doesn't count: of hundreds, some may be late at any time.
         """
         late_s = max(2 * self.timeouts.heartbeat_s, 0.0 if cut_since is None else now - cut_since)
         others = [(node_id, node) for node_id, node in self.nodes.items() if node_id != self.primary_id]
@@ -189,6 +201,10 @@ class NodeRegistry:
         return [send for _, node in self.connected() for send in self._catch_up(node, view, delta)]
 
     def _catch_up(self, node: KnownNode, view: View, delta: msg.NewView | None = None) -> list[Send]:
+        """Return the message that brings `view` to one node, unless it was sent there before, and note it as sent.
+
+        The message is `delta`, the difference from the previous view, if the node has that one.
+        """
         if node.sent_epoch == view.epoch:
             return []
         if self._full_view is None or self._full_view.view is not view:
@@ -199,7 +215,10 @@ class NodeRegistry:
         return [Send(node.entry.node_id, news)]
 
     def distribute_coming(self, coming: msg.Coming) -> list[Send]:
-        """Return the messages that tell the coming ranks to all nodes that lack them. Call it after `catch_up`."""
+        """Return the messages that tell which free ranks will get a replacement, for all nodes that don't know yet.
+
+        Call it after `catch_up`.
+        """
         uninformed = [node for _, node in self.connected() if node.sent_coming != coming]
         for node in uninformed:
             node.sent_coming = coming
@@ -258,7 +277,10 @@ class ReplicatedState:
         self.members = {member.worker_id: member for member in view.members}
 
     def follow(self, roster: msg.Roster) -> None:
-        """Adopt an earlier primary's roster in a new term, keeping the higher count of witness files taken."""
+        """Adopt an earlier primary's roster after a failover, and raise its term, the count of changes of primary.
+
+        Of the two rosters' counts of witness files taken, the higher one is kept.
+        """
         term = max(self.roster.term, roster.term + 1)
         newer = max(roster, self.roster, key=lambda known: known.claims)
         self.roster = replace(roster, term=term, claims=newer.claims, witness_decides=newer.witness_decides)

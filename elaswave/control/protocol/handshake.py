@@ -61,18 +61,21 @@ class Handshake:
         return None
 
     def _answer(self, message: bytes) -> bytes:
+        """Take the peer's nonce from its hello, and return the tag that proves that this side knows the secret."""
         if not message.startswith(MAGIC):
             raise AuthenticationError("the peer speaks another protocol or another version of it")
         self._peer_nonce = message[len(MAGIC) :]
         return self._tag(self._initiator)
 
     def key(self, *, for_sending: bool) -> bytes:
+        """Return the key that authenticates the messages after the handshake, in one direction."""
         return self._digest(b"I" if for_sending == self._initiator else b"R")
 
     def _tag(self, by_initiator: bool) -> bytes:
         return self._digest(b"i" if by_initiator else b"r")
 
     def _digest(self, direction: bytes) -> bytes:
+        """Return the secret's HMAC of the context and both nonces; `direction` is a byte that sets each use apart."""
         assert self._peer_nonce is not None
         nonces = self._nonce + self._peer_nonce if self._initiator else self._peer_nonce + self._nonce
         size = len(self._context).to_bytes(4, "big")

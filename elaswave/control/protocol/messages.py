@@ -421,6 +421,7 @@ def _check(message: Message) -> None:
 
 
 def delta_between(old: View, new: View) -> NewView:
+    """Return the message that turns view `old` into `new`, with only the members that differ; see `apply_delta`."""
     before = {member.worker_id: member for member in old.members}
     after = {member.worker_id: member for member in new.members}
     moved = {
@@ -442,6 +443,10 @@ def news_for(known_epoch: int, full: NewView, delta: NewView | None) -> NewView:
 
 
 def apply_delta(old: View | None, delta: NewView) -> View:
+    """Return the view that a message announces, whole or as a difference from `old`.
+
+    Raises ProtocolError if the difference is from another view.
+    """
     view = delta.view
     gone = set(delta.gone)
     if delta.base_epoch is None:

@@ -91,6 +91,10 @@ def _long_enough(value: bytes, source: str) -> bytes:
 
 
 def _read(path: Path, source: str) -> bytes:
+    """Return the secret in a file; raise LaunchError if it is unreadable, too short, or open to other users.
+
+    `source` names the secret's origin in the error.
+    """
     try:
         with path.open("rb") as file:
             file_status = os.fstat(file.fileno())

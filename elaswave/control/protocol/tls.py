@@ -48,6 +48,7 @@ class Tls:
 
     @staticmethod
     def _context(initiator: bool, certificate: Path, key: Path, authority: Path | None) -> ssl.SSLContext:
+        """Return the TLS context for the side that connects (`initiator`) or accepts; a bad file raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if initiator else ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False  # nodes have no fixed names; the secret, or the authority, authenticates them
@@ -104,6 +105,7 @@ class Tunnel:
         self._tls.write(data)
 
     def receive(self, data: bytes) -> bytes:
+        """Take bytes from the socket, and return the decrypted data; empty during the TLS handshake."""
         if len(self._head) < 2:
             self._check_head(data)
         self._incoming.write(data)
@@ -117,6 +119,7 @@ class Tunnel:
             ) from None
 
     def _check_head(self, data: bytes) -> None:
+        """Raise TlsError if the peer's first two bytes aren't TLS, and queue an alert that tells the peer why."""
         self._head += data[: 2 - len(self._head)]
         if not any(head.startswith(self._head) for head in RECORD_HEADS):
             self._outgoing.write(WRONG_VERSION)
@@ -144,6 +147,7 @@ def speaks_tls(head: bytes) -> bool:
 
 
 def _read_pem(key: str, path: Path) -> str:
+    """Return the text of a PEM file; raise ConfigError for the setting `key` if it can't be read."""
     try:
         with path.open(encoding="ascii", errors="replace") as file:
             return file.read(FILE_BYTES_MAX)

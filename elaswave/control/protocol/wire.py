@@ -81,6 +81,7 @@ class FrameTags:
         self._count = 0
 
     def next(self, body: bytes) -> bytes:
+        """Return the authentication tag of the next frame, which has this body, and count that frame."""
         count = self._count.to_bytes(8, "big")
         self._count += 1
         return hmac.digest(self._key, count + body, hashlib.sha256)[:_TAG_BYTES]
@@ -152,6 +153,7 @@ class Channel:
         return self.take_messages()
 
     def feed(self, data: bytes) -> None:
+        """Buffer bytes from the socket, and advance the handshake with them; `take_messages` returns the messages."""
         self._buffer += data if self._tunnel is None else self._decrypt(self._tunnel, data)
         if self._handshake is not None and not self.ready:
             self._shake_hands(self._handshake)
@@ -160,6 +162,7 @@ class Channel:
         return self._frames(self._received_tags) if self._received_tags is not None else []
 
     def _decrypt(self, tunnel: Tunnel, data: bytes) -> bytes:
+        """Return the plain text of bytes from the socket; once TLS is up, begin the authentication by the secret."""
         try:
             plain = tunnel.receive(data)
         finally:
@@ -169,6 +172,7 @@ class Channel:
         return plain
 
     def _shake_hands(self, handshake: Handshake) -> None:
+        """Advance the authentication with the buffered bytes; once it is done, send the messages that have waited."""
         if not self._magic_seen and not self._check_magic():
             return
         while self._buffer and not handshake.done:
@@ -270,6 +274,7 @@ class Stream:
         self.channel.feed(data)
 
     def _read(self) -> bytes:
+        """Read from the socket once. Of file descriptors that come along, only the first is kept."""
         if not self._takes_descriptors:
             return self.socket.recv(RECEIVE_BYTES)
         data, descriptors, _, _ = socket.recv_fds(self.socket, RECEIVE_BYTES, 4, socket.MSG_CMSG_CLOEXEC)

@@ -73,6 +73,7 @@ class WorkerConnections:
         self._reactor.listen(self._listener, self._accept)
 
     def _accept(self, sock: socket.socket) -> None:
+        """Take a new worker's connection, to await its hello; close it if it is another user's, or too many wait."""
         pid, uid = credentials(sock)
         if uid not in (os.getuid(), 0) or len(self._unidentified) >= UNIDENTIFIED_MAX:
             sock.close()
@@ -85,6 +86,7 @@ class WorkerConnections:
         self._reactor.add(stream, lambda: self._read(worker))
 
     def close_unidentified(self, now: float) -> None:
+        """Close the connections that have not sent a worker's hello in time."""
         for worker in [*self._unidentified]:
             if now - worker.opened_at > WORKER_PROOF_TIMEOUT_S:
                 self._close(worker)
@@ -108,6 +110,7 @@ class WorkerConnections:
         self._reactor.close_stream(worker.stream)
 
     def _read(self, worker: _Worker) -> None:
+        """Handle the messages that a worker has sent; a broken connection counts as a sign of its death."""
         if worker.stream.is_closed:
             return
         error = self._reactor.receive(worker.stream, lambda message: self._on_message(worker, message))
@@ -174,22 +177,26 @@ class WorkerConnections:
             self._reactor.notify(lambda: self._hang_up(worker))  # an input, so not in the middle of the actions
 
     def mark_interrupted(self, epochs: range) -> None:
+        """Show all workers, without a message that they must read, that no step can complete in these views."""
         for worker in self._workers.values():
             if worker.watch is not None:
                 worker.watch.mark_interrupted(epochs)
 
     def _hang_up(self, worker: _Worker) -> None:
+        """Close the connection of a worker to which a send has failed, and report that as a sign of its death."""
         self._read(worker)  # its last message may be that it has finished
         if not worker.stream.is_closed:
             self._close(worker)
             self._death_sign(worker, Evidence.HANGUP)
 
     def _on_mutex_released(self, worker: _Worker) -> None:
+        """Report a worker's death, as the mutex that it holds for life was released; that is the earliest sign."""
         if worker.worker_id and not worker.stream.is_closed:
             self._read(worker)  # messages that it sent before count
             self._death_sign(worker, Evidence.MUTEX)
 
     def _check_exit(self, worker: _Worker) -> None:
+        """Report a worker's death if its process has ended, after reading its last messages."""
         if worker.process is None or not worker.process.has_ended():
             return
         self._read(worker)
@@ -197,6 +204,7 @@ class WorkerConnections:
         self._death_sign(worker, Evidence.EXIT)
 
     def _death_sign(self, worker: _Worker, evidence: Evidence) -> None:
+        """Tell the node's state machine that a worker seems dead, and how its process has ended, if that is known."""
         now = self._now()
         exit_code = processes.exit_code(worker.pid)
         is_out_of_memory = self._service.oom_kills.has_killed(worker.worker_id, exit_code)
@@ -257,6 +265,7 @@ class NodeConnections:
             listener.close()
 
     def tick(self, now: float) -> None:
+        """Do the periodic work: give up connections that stay silent at first, and announce a primary at the seeds."""
         self._keepalive.note_tick(now)
         for peer in [
             candidate
@@ -277,6 +286,7 @@ class NodeConnections:
         self._reactor.listen(listener, self._accept)
 
     def _accept(self, sock: socket.socket) -> None:
+        """Take another node's connection, to await its hello; close it if there are too many."""
         unidentified = sum(not peer.introduced for peer in self._peers.values())
         try:
             tune_tcp(sock, self._service.timeouts.suspicion_s)
@@ -309,6 +319,10 @@ class NodeConnections:
             self.close_peer(peer.key)
 
     def send_to_peer(self, key: int, message: msg.Message) -> None:
+        """Send a message on the connection `key` of another node, and hang up if that fails.
+
+        Once a node is welcomed, it gets heartbeats even while the service's thread is busy.
+        """
         peer = self._peers.get(key)
         if peer is None:
             return
@@ -330,7 +344,7 @@ class NodeConnections:
             self._core.peer_closed(self._now(), key)
 
     def dial(self, address: msg.Address) -> None:
-        """Connect in a separate thread, as resolving a name may take long."""
+        """Connect to a possible primary in a separate thread, as resolving a name may take long."""
         link = self._link = _Link(address, self._now())
 
         def connect() -> None:
@@ -345,6 +359,7 @@ class NodeConnections:
         threading.Thread(target=connect, name="elaswave-dial", daemon=True).start()
 
     def _dial_connected(self, link: _Link, sock: socket.socket) -> None:
+        """Use a newly opened socket as the connection to a possible primary, unless that attempt was given up."""
         if link is not self._link or self._reactor.closed:
             sock.close()
             return
@@ -353,6 +368,7 @@ class NodeConnections:
         self._core.dial_connected(self._now())  # what it sends waits until both have authenticated
 
     def _dial_failed(self, link: _Link, error: ElasWaveError | OSError) -> None:
+        """Report a failed attempt to reach a possible primary to the state machine, unless it was given up before."""
         if link is self._link:
             self.drop_link()
             # only for the final error of a new node: the search is slow on hosts with many processes
@@ -362,6 +378,7 @@ class NodeConnections:
             self._core.dial_failed(self._now(), error)
 
     def _read_link(self, link: _Link) -> None:
+        """Pass the primary's messages to the node's state machine, and tell it if the connection has ended."""
         if link.stream is None or link is not self._link:
             return
         stream = link.stream
@@ -392,6 +409,7 @@ class NodeConnections:
         self._link = None
 
     def watch_node(self, entry: msg.NodeEntry) -> None:
+        """Watch the process of another node on this host, so that its end is known without waiting for a timeout."""
         process = _watch_of(entry.pid, entry.started_ticks)
         if process is None:
             return
@@ -407,7 +425,10 @@ class NodeConnections:
         self._reactor.watch(process.fileno(), check_exit)
 
     def _claim_seeds(self) -> None:
-        """Listen on every free seed of this host, and announce this node to the other seeds, if it is the primary."""
+        """Make the primary findable at all seeds (`--rdzv-endpoint`), if this node is the primary.
+
+        It listens on every free seed of this host, and announces itself to the other seeds.
+        """
         claims = [(seed, claim) for seed, claim in self._core.seed_claims() if seed not in self._seeds_held]
         if claims and self._claiming.acquire(blocking=False):
             threading.Thread(target=self._claim, args=(claims,), name="elaswave-claim", daemon=True).start()
@@ -426,6 +447,7 @@ class NodeConnections:
             self._claiming.release()
 
     def _hold_seed(self, seed: msg.Address, listener: socket.socket) -> None:
+        """Accept nodes at a seed address that this primary has found free, so that new nodes reach it there."""
         if self._reactor.closed:
             listener.close()
             return

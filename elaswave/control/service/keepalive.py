@@ -62,6 +62,7 @@ class Keepalive:
         self._stopping.set()
 
     def _run(self) -> None:
+        """Send heartbeats while the service's thread is late, but not once it is so late that it counts as hung."""
         while not self._stopping.wait(self._timeouts.suspicion_s / 8):
             busy_s = self._clock.monotonic() - self._ticked_at
             if self._timeouts.suspicion_s / 4 <= busy_s < BUSY_LEASES_MAX * self._timeouts.suspicion_s:

@@ -91,6 +91,7 @@ class NodeService:
         self._stopped = False
 
     def start(self) -> None:
+        """Open this node's listeners, and start the thread that finds the primary and supervises the workers."""
         listener, self.address, seed_index = tcp.open_listener(self.seeds if self.may_hold_seed else (), self.bind)
         core = self._core = self._make_core(seed_index)
         self.recorder.emit(
@@ -109,6 +110,7 @@ class NodeService:
         self._thread.start()
 
     def _make_core(self, seed_index: int | None) -> NodeCore:
+        """Build the node's state machine; `seed_index` is that of the seed at which it listens, or None."""
         now = self.clock.monotonic()
         timeouts = self.timeouts
         seeds = tuple((seed, int(port)) for seed, port in self.seeds)
@@ -150,6 +152,7 @@ class NodeService:
         )
 
     def _reserve_run(self) -> Terms:
+        """Choose the start time and the run folder of a job that this node founds; they hold for all its nodes."""
         if self.folder_of is None:
             return Terms(max_nodes=self.max_nodes, started=run_folders.utc_stamp(self.clock.wall()))
         started = run_folders.reserve_start(self.clock.wall(), self.folder_of)
@@ -163,6 +166,7 @@ class NodeService:
             self._thread.join(STOP_TIMEOUT_S)
 
     def _run(self, core: NodeCore) -> None:
+        """Run the service's thread: handle events and other threads' commands until it is stopped, then sign off."""
         try:
             while not self._stopping:
                 self._wait_for_events(core)
@@ -189,6 +193,8 @@ class NodeService:
                 self._state_changed.notify_all()
 
     def _wait_for_events(self, core: NodeCore) -> None:
+        """Handle the sockets' events, waiting at most until the next tick; then check all timeouts if that is due."""
+
         def due() -> float:
             deadline = core.next_deadline()
             return self._tick_at if deadline is None else min(deadline, self._tick_at)
@@ -216,6 +222,7 @@ class NodeService:
             self._carry_out_action(core.actions.pop(0))
 
     def _carry_out_action(self, action: Action) -> None:
+        """Perform the I/O for one decision of the node's state machine, such as a send, a kill or an event."""
         match action:
             case ToWorker(worker_id, message):
                 self._worker_connections.send(worker_id, message)
@@ -316,6 +323,7 @@ class NodeService:
         return self.view
 
     def _post_to_thread(self, run: Callable[[NodeCore, float], object]) -> None:
+        """Have the service's thread call `run(core, now)`, without waiting; do nothing if that thread doesn't run."""
         if self._core is None or self._stopped:
             return
         if len(self._commands) >= COMMANDS_MAX:
@@ -360,6 +368,7 @@ class NodeService:
         self._post_to_thread(lambda core, now: core.workers.announce(member))
 
     def withdraw(self, fate: Fate) -> None:
+        """Record the planned end of the member that `announce` has made of this node."""
         self._post_to_thread(lambda core, now: core.workers.withdraw(fate))
 
     def report_hang(self, saved: SaveStacks, message: str) -> None:
@@ -387,6 +396,7 @@ class NodeService:
         return self._core is not None and self._core.workers.has_local_rank(worker_id)
 
     def failed(self, failed: Failed) -> None:
+        """Report a failed process to the primary, which ends the job if the error is lasting or keeps repeating."""
         self._post_to_thread(lambda core, now: core.workers.failed(failed))
 
     def waits_for(self) -> str:
@@ -404,9 +414,11 @@ class NodeService:
         return self._call_in_thread(lambda core, now: core.workers.why_killed(worker_id)) or ""
 
     def final_step_after(self, worker_id: str) -> int | None:
+        """Return the last step of the training in which a worker has died; None until a worker here has reached it."""
         return self._call_in_thread(lambda core, now: core.workers.final_step_after(worker_id))
 
     def trained_ranks(self) -> frozenset[int]:
+        """Return the local ranks of which some worker has taken part in a step."""
         return self._call_in_thread(lambda core, now: frozenset(core.workers.trained_ranks)) or frozenset()
 
     def has_finished(self, worker_id: str) -> bool:
@@ -431,6 +443,7 @@ class NodeService:
 
 
 def _save_stacks(saved: SaveStacks) -> None:
+    """Write the stacks of a hang to the run folder, in the background, as storage may stall."""
     if (folder := run_folders.current_run_folder()) is None:
         return
     path = folder / saved.path

@@ -54,6 +54,7 @@ def listen_on_seed(seed: Address) -> socket.socket | None:
 
 
 def _listen_anywhere(port: int) -> socket.socket | None:
+    """Return a listener at a port on all interfaces, with IPv6 if this host's address is one; None on failure."""
     with contextlib.suppress(OSError):
         only_6 = ":" in (_default_address() or _likeliest_address() or "")
         return listen("::" if only_6 else "0.0.0.0", port)
@@ -112,6 +113,7 @@ def is_this_host(host: str) -> bool:
 
 
 def _source_address(target: Address) -> str | None:
+    """Return this host's address on the route to `target`; None without a route."""
     for family in (socket.AF_INET, socket.AF_INET6):
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)  # sends nothing, only looks up the route

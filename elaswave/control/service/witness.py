@@ -35,6 +35,7 @@ def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | 
             attempts[path.name].set_exception(OSError(f"the disk of {run_folder} takes no new file ({error.strerror})"))
 
     def take(name: str) -> bool | None:
+        """Try to create the witness file `name` in the background; see `file_witness` for results and errors."""
         if run_folder is None:
             return None
         if name not in attempts:
