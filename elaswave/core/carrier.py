@@ -102,10 +102,14 @@ class Carrier:
     def carry(
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
     ) -> Result:
-        """Run a reduction on the best available backend. Collective.
+        """Run a reduction on the best available backend, and return its result. Collective.
 
-        `work` gets a function from group to backend. It is retried after a process group fails, so it must start from
-        the beginning.
+        Args:
+            everyone: the group of all members, in which they agree on the backend.
+            groups: the groups that `work` uses; each gets a process group.
+            device: where the tensors are.
+            work: does the reduction, given a function from group to backend. It is retried after a process group fails,
+                so it must start from the beginning.
         """
         self.used = Collectives.LINKS
         while self._has_process_groups(everyone, groups, device):
@@ -235,9 +239,11 @@ class Carrier:
         return False
 
     def _has_forming_ended(self) -> bool:
+        """Return whether each of this worker's process groups has either formed or failed to."""
         return self._groups is not None and all(group.state for group in self._groups.values())
 
     def _via_process_groups(self, device: torch.device) -> Via:
+        """Return a function from a group to its backend: its process group, or else the built-in transport."""
         groups = self._groups or {}
         return lambda group: self._for_device(groups.get(group.members, group), device)
 
@@ -267,6 +273,7 @@ class Carrier:
         return outcome
 
     def _count_success(self) -> None:
+        """Count an operation that process groups have completed; enough in a row cancel their earlier failures."""
         self._successes += 1
         if self._successes >= SUCCESSES_TO_FORGET:
             self._failures = 0
@@ -350,6 +357,7 @@ class Carrier:
         return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
 
     def _start_forming(self, groups: Sequence[Group], device: torch.device) -> dict[tuple[str, ...], TorchGroup]:
+        """Begin to form a process group in the background for each group of several members, and return them."""
         check(self._kind, device)
         tcp = self._mesh.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
@@ -360,11 +368,13 @@ class Carrier:
         }
 
     def _fail(self, why: str) -> None:
+        """Abandon the process groups for the built-in transport, and count a failure; a nonempty `why` is reported."""
         self.end()
         self.used = Collectives.LINKS
         self._count_failure(why)
 
     def _count_failure(self, why: str) -> None:
+        """Count a failure of the process groups towards `FAILURES_MAX`, and report `why` unless it is empty."""
         self._failures += 1
         self._successes = 0
         if why:

@@ -65,6 +65,10 @@ class CheckpointWriter:
     # -- this worker's part ----------------------------------------------------------------------------------------
 
     def write_now(self, step: int, write: Callable[[], Outcome], on_complete: OnComplete = lambda *_: None) -> None:
+        """Write this worker's part of a step's checkpoint in this thread; a failed write is recorded, not raised.
+
+        `on_complete` is called if this worker publishes the checkpoint, at once or when all parts are written.
+        """
         save = Save(step, on_complete, SYSTEM.monotonic())
         self._note(save, self._outcome_of(save, write))
 
@@ -166,6 +170,7 @@ class CheckpointWriter:
         return SaveReport(int(is_writing), self._interrupted_step, self.saved_step, [*parts.values(), *further])
 
     def _report_of(self, outcome: Outcome) -> PartReport:
+        """Return what the other members are told about this worker's part of a checkpoint: written, or failed."""
         if outcome.part is None:
             return PartReport(outcome.step, PartState.FAILED, self._worker, str(outcome.problem)[:PROBLEM_MAX])
         return PartReport(outcome.step, PartState.WRITTEN, self._worker, "", *outcome.part[:3])
@@ -254,6 +259,7 @@ class CheckpointWriter:
             del self._parts[step]
 
     def _fail(self, step: int, why: str, *, informs_user: bool) -> None:
+        """Record that a step's checkpoint has failed; with `informs_user`, say so, unless that was just done."""
         failure = step, _not_written(step, why)
         if informs_user and failure != self._failure and not self._is_silent:
             self._tell_failure(failure[1])

@@ -105,6 +105,7 @@ class Checkpoints(CheckpointWriter):
             self._job_folder = self._run_folder / folders.LAST_SUBFOLDER
 
     def is_due(self, step: int) -> bool:
+        """Return whether this step is saved: by the interval, or in place of a checkpoint that a failure has cost."""
         return self.are_on and (step % self._config.every_steps == 0 or step == self.due_step)
 
     def note_commit(self, step: int) -> None:
@@ -150,6 +151,10 @@ class Checkpoints(CheckpointWriter):
         return folders.path_of_step(self.folder, step)
 
     def manifest(self, member: "Member", step: int, digest: int, shapes: Mapping[str, tuple[int, ...]]) -> Manifest:
+        """Return the manifest of a step's checkpoint, which tells a resumed run what was trained, and how.
+
+        `digest` is that of the state, and `shapes` are those of the parameters, by name.
+        """
         return Manifest(
             step=step,
             digest=f"{digest:016x}",
@@ -174,6 +179,10 @@ class Checkpoints(CheckpointWriter):
         self.write_in_background(step, partial(content, self.path_of(step)), partial(self._prune, 0.0))
 
     def _prune(self, spent_s: float, complete: Outcome, writing_s: float) -> None:
+        """Delete old checkpoints once a new one is `complete`, and record its duration, to estimate that of a stop.
+
+        That duration is `spent_s` in the engine, and `writing_s` from the start of the write.
+        """
         assert complete.path is not None
         self.stop_estimate.note_checkpoint(spent_s + writing_s)
         self.format.prune(complete.path, self._config.keep)
@@ -248,6 +257,7 @@ class Checkpoints(CheckpointWriter):
         return f"There is no checkpoint: start the job again from step 1{more}"
 
     def newest(self) -> Path | None:
+        """Return this run's newest complete checkpoint, or None; if the storage fails, the last one known as saved."""
         try:
             return None if self.folder is None else self.format.newest(self.folder, self.run)
         except StoreError:
@@ -258,8 +268,6 @@ class Checkpoints(CheckpointWriter):
 
         It may say `auto` in place of the path: of several trainings in a script, each finds its own checkpoint only
         with `auto`.
-
-        It says `auto` instead for a script with several trainings, as only then does each find its own checkpoint.
         """
         finds_it = self._training or (self._config.resume == folders.AUTO and self._config.folder)
         finds_it = finds_it and not self.keeps_only_last

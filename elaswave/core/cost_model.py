@@ -143,7 +143,10 @@ def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
 
 
 def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
-    """Mark or clear a straggler, only after enough consecutive steps agree."""
+    """Return a member's straggler status after a further measurement of its `slowdown` relative to the others.
+
+    It is marked or cleared as a straggler only after enough consecutive measurements agree.
+    """
     recent = (*before.recent, slowdown)[-rules.steps :]
     slow = before.slow
     if len(recent) == rules.steps:
@@ -152,7 +155,10 @@ def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) ->
 
 
 def _faded(before: Suspicion) -> Suspicion:
-    """Forget the times of a straggler without work, or its next work would be taken away at once."""
+    """Return the status of a member that had no work, in which a straggler's slowdown has decayed a little.
+
+    With its old times, a straggler's next work would be taken away at once.
+    """
     if not before.slow:
         return before
     slowdown = 1 + (before.slowdown - 1) * FADING
@@ -187,6 +193,7 @@ def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
 
 
 def have_slowdowns_changed(agreed: AgreedCosts) -> bool:
+    """Return whether the stragglers, or their slowdowns, have changed enough to look for a better plan."""
     now = slowdowns(agreed)
     if now.keys() != agreed.considered.keys():
         return True

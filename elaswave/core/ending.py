@@ -199,7 +199,7 @@ def leave_loop(member: Member) -> None:
 
 
 def leave_with_block(member: Member, error: BaseException | None) -> None:
-    """Close the member when a script with attempts leaves the `with` block of its job.
+    """Close the member when a script that iterates over attempts of steps leaves the `with` block of its job.
 
     A failure is reported first; without one, a training that is still running is ended.
     """

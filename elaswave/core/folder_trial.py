@@ -145,6 +145,7 @@ class FolderTrial:
         return f"{os.uname().nodename} (rank {self._member.rank})"
 
     def _all_places(self) -> list[Place]:
+        """Return the folders to test before the first step: the added ones, the checkpoints', and the run folder."""
         member = self._member
         places = [*self._places.values()]
         if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
@@ -155,7 +156,11 @@ class FolderTrial:
         return places
 
     def _try_places(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
-        """Try each folder in a thread, and return the findings that are ready within `ANSWER_S`."""
+        """Test in a thread what this node can do in each folder; return the findings that are ready in `ANSWER_S`.
+
+        `has_writer`: a worker of this node has state to save. `leaves_marks`: write a small file there for another node
+        to look for.
+        """
         places = self._all_places()
         findings = list[Finding]()
         whereabouts = self._member.client.node_id, self._host
@@ -183,10 +188,10 @@ class FolderTrial:
         return ""
 
     def _check_sharing(self, group: Group | None, node: str, findings: Sequence[Finding]) -> None:
-        """Check that each node sees the mark files of the node before it. Collective.
+        """Check that the folders are shared: each node must see the mark files of the node before it. Collective.
 
-        The job waits for the answer only where several nodes write one checkpoint; other folders are watched in the
-        background.
+        `node` is this node's id on the one worker that checks for it, and empty on the others. The job waits for the
+        answer only where several nodes write one checkpoint; other folders are watched in the background.
         """
         needed = marks_to_see(node, [finding for finding in findings if finding.is_needed])
         wanted = marks_to_see(node, findings)
@@ -200,6 +205,7 @@ class FolderTrial:
             self._watcher.start()
 
     def _watch(self, wanted: Sequence[Finding]) -> None:
+        """Warn if the `wanted` mark files of another node don't appear, then delete this node's; runs in a thread."""
         end_of_marks = Deadline(2 * SEEN_S)  # the next node may have begun to look later
         verdicts = self._look_for(wanted, SEEN_S)
         _follow(verdicts, informs_user=not self._closing.is_set())

@@ -123,6 +123,7 @@ def public_command() -> str:
 
 
 def redacted(arguments: Sequence[str]) -> list[str]:
+    """Return command-line arguments with `SECRET` in place of the values of those named like a password or key."""
     words = list[str]()
     for before, word in pairwise(["", *arguments]):
         name, equals, _ = word.partition("=")
@@ -218,6 +219,7 @@ def config_identity(config: Config) -> dict[str, str]:
 
 
 def shapes_identity(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, str]:
+    """Return the model's part of the job's fingerprint: its first parameters' shapes, and a digest of all shapes."""
     first = {f"parameter {name}": str(shape) for name, shape in list(shapes.items())[:SHAPES_MAX]}
     return first | {PARAMETERS: f"{len(shapes)} ({digest_of([[name, shape] for name, shape in shapes.items()])})"}
 
@@ -270,6 +272,7 @@ def text_of(value: object) -> str:
 
 
 def _text(value: Any) -> str:
+    """Return a value as text that is equal in all processes; functions and unknown objects give only a name."""
     if isinstance(value, float):
         return f"{value:.12g}"  # a schedule may differ in the last place from one processor to another
     if value is None or isinstance(value, bool | int | str):

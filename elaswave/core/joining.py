@@ -55,6 +55,7 @@ class SoloClient:
         self._view: View | None = None
 
     def join(self, *, address: Mapping[str, object], **_: object) -> View:
+        """Create the only view of a job without a launcher, with this process as rank 0, and return it."""
         own_ids = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
         self._view = View(
             epoch=1,
@@ -187,6 +188,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
 
 
 def _attention_releases(member: Member) -> dict[str, str]:
+    """Return the version of the GPU's attention package, which must be equal on all workers for exact results."""
     if member.device_kind == "cpu" or not member.is_exact:
         return {}
     return attention.releases_for(device_of(member.config, member.client.wait_for_local_rank()[0]))

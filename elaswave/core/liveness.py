@@ -28,6 +28,8 @@ def patience_s(
 ) -> float:
     """Return how long a worker may make no progress at a point before it counts as hung; 0 for no limit.
 
+    `steps_s` has the durations of its last steps, on which the limit is based.
+
     `is_new`: the last steps don't predict what the worker does now. `losses`: the failures in this step so far; if they
     were timeouts of merely slow workers, their successors need as long.
     """

@@ -60,6 +60,7 @@ Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all wor
 
 
 def _is_first_process(client: "Client") -> bool:
+    """Return whether this process is the main worker before the training begins; without a launcher, it is."""
     is_alone = client.fileno() is None
     return is_alone or arrival.starts_as_main()
 
@@ -98,6 +99,15 @@ class Member:
         probe: Probe | None = None,
         stay: "Stay | None" = None,
     ) -> None:
+        """Set up a worker for one training, and subscribe it to new views; its engine is chosen later.
+
+        Args:
+            client: the connection to the node's agent.
+            mesh: the built-in transport to the other workers.
+            recorder: where events go.
+            probe: a hook that may inject a fault at each part of a step or phase of a recovery.
+            stay: the membership that this process has kept from the script's previous training, if any.
+        """
         first_use.note_joined()
         self.config = config
         self.client = client
@@ -174,6 +184,7 @@ class Member:
         self._step = step
 
     def close(self) -> None:
+        """Release this training's resources; the connections stay open if the process stays in the job for another."""
         self.engine.close()
         self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)
@@ -206,8 +217,6 @@ class Member:
         """Wait for this worker's local rank; return it, and whether another process held it before.
 
         A spare that is not needed exits in here. See `NodeClient.wait_for_local_rank`.
-
-        A spare that is not needed exits in here. See `NodeClient.wait_for_local_rank`.
         """
         try:
             return self.client.wait_for_local_rank()
@@ -217,6 +226,10 @@ class Member:
             sys.exit(0)
 
     def _enter(self, chosen: torch.device, *, replaces: bool) -> None:
+        """Make `chosen` this process's current device, and report if gradient accumulation will be slow on it.
+
+        If this process `replaces` a dead one, it waits until that one's device memory is free.
+        """
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
             self.recorder.emit(
@@ -250,9 +263,11 @@ class Member:
         return "device" in vars(self) and self.device != device.CPU
 
     def device_usage(self) -> Usage:
+        """Return the device's name, memory and utilization for a step's event; empty if no device was chosen yet."""
         return device.usage(self.device, exactly=self.is_exact) if "device" in vars(self) else {}
 
     def explain_error(self, error: BaseException) -> None:
+        """Add advice to an error of the device, such as a lack of memory, if this worker has chosen a device."""
         if "device" in vars(self):
             device.explain_error(error, self.device, self.engine.saves_memory)
 
@@ -294,7 +309,10 @@ class Member:
         return digest_of(self.identity)
 
     def prepare_offer(self) -> Offer:
-        """Return the fingerprint that this process joins with, as of the first step of its first training."""
+        """Return the digest and the readable settings that this process joins with, by which a mismatch is refused.
+
+        They are fixed as of the first step of its first training.
+        """
         if self._offer is None:
             facts = cpu_limits(self.config) | readable_settings(self.identity)
             self._offer = self.settings_digest, facts
@@ -389,7 +407,10 @@ class Member:
 
     @contextmanager
     def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Iterator[None]:
-        """Mark a phase of a recovery, as `part` does for a part of a step; `since`: monotonic start, if earlier."""
+        """Mark a phase of a recovery: it is reported and traced, faults can hit it, and `times` gets its seconds.
+
+        `since` is its start on the monotonic clock, if it has begun before this block.
+        """
         clock = self.recorder.clock
         start = clock.monotonic() if since is None else since
         self.reach(phase)

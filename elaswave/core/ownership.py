@@ -130,7 +130,11 @@ class Ownership:
         self._stopping.set()
 
     def _keep(self, held: Lease, tried: threading.Event) -> None:
-        """Take or confirm a lease, and keep it renewed until told to stop; runs in the lease's thread."""
+        """Keep the lease that bars other jobs from a checkpoint folder, until told to stop; runs in the lease's thread.
+
+        It takes or confirms the lease, sets `tried`, and then renews it. If another job takes the folder, that is
+        reported as an error which ends this job.
+        """
         with seal.outside_of_sandbox():  # a resumed run replays its steps in there
             try:
                 with suppress(OSError):
@@ -168,6 +172,7 @@ class Ownership:
         return any(member.worker_id == self._client.worker_id for member in (*members[:1], *members[-1:]))
 
     def _pids(self) -> list[int]:
+        """Return the job's process ids for the lease's record if all members are on one machine; otherwise none."""
         members = self._client.newest_view.members
         return sorted({os.getpid(), *(member.pid for member in members)}) if len(machines(members)) == 1 else []
 

@@ -79,7 +79,10 @@ def recover(member: Member, cause: str = LOST, target: View | None = None, *, is
 def _enter_view(
     member: Member, recovery: Recovery, target: View | None, interrupted_at: float, *, is_intact: bool
 ) -> View | None:
-    """Go through the phases once; returns a newer view to enter instead, if a replacement has come meanwhile."""
+    """Go through the phases of a recovery once; return a newer view to enter instead, if a replacement has come.
+
+    `interrupted_at` is the monotonic time at which the recovery began; see `recover` for `target` and `is_intact`.
+    """
     engine = member.engine
     phases_s = recovery.phases_s
     with member.phase(Phase.DETECT, phases_s, since=interrupted_at):
@@ -113,6 +116,7 @@ def _enter_view(
 
 
 def _next_view(member: Member) -> View:
+    """Wait until there is a view that this worker can enter, as the job isn't paused in it, and return it."""
     deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
     while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.newest_peer_epoch)) is None:
         member.client.wait_view(member.newest_epoch(), deadline)
@@ -120,6 +124,7 @@ def _next_view(member: Member) -> View:
 
 
 def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_same_view: bool) -> None:
+    """Set up the transport for a view and the plan's groups; within the same view, only the groups change."""
     all_groups = {WORLD: GroupSpec(view.worker_ids()), **groups}
     if is_same_view:
         member.mesh.regroup(all_groups)
@@ -178,6 +183,7 @@ def report_recovery(member: Member, fields: RecoveryFields) -> None:
 
 
 def _warn_of_one_machine(member: Member, view: View) -> None:
+    """Warn when all workers have come to be on one machine, whose failure would lose the state and its snapshots."""
     was_on_one_machine = member.is_on_one_machine
     member.is_on_one_machine = all_on_one_machine(view.members) and bootstrap.EMULATED not in os.environ
     if member.is_on_one_machine and not was_on_one_machine and member.world().rank == 0:

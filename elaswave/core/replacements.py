@@ -75,6 +75,7 @@ class Timings:
                 self._arrivals_s.append(now_s - self._vacant_since_s.pop(member.rank))
 
     def note_recovery(self, seconds: float, before: View | None, view: View) -> None:
+        """Record how long a recovery from the view `before` took, as the cost of losing or of admitting a worker."""
         if before is not None and lost_between(before, view):
             self._shrinks_s.append(seconds)
         elif before is not None and absent_from(view, before):

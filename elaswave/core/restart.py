@@ -51,6 +51,7 @@ class Request:
     review: Mapping[str, Any] = field(default_factory=dict)  # for `recheck.going_back`
 
     def has_all_workers(self, view: View) -> bool:
+        """Return whether a view has as many restarted workers as were asked for; the old ones don't count."""
         return len({*view.worker_ids()} - {*self.old_workers}) >= self.num_workers
 
 
@@ -81,7 +82,7 @@ class Restart:
         return len({*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()})
 
     def agree_on_coming(self, group: Group) -> int:
-        """Return the largest `num_coming` that a member knows. Collective."""
+        """Return how many replacements are on their way, as the highest count that any member knows. Collective."""
         return max(gather_json(group, self.num_coming))
 
     @property
@@ -143,9 +144,13 @@ class Restart:
         self.go_back("the failed workers held all snapshots of some state", error)
 
     def go_back(self, why: str, error: Exception, *, num_coming: int = 0, needs_all: bool = False) -> NoReturn:
-        """Restart from the newest checkpoint; raises the error if that is impossible, or was tried too often.
+        """Restart all workers from the newest checkpoint; this process exits, and its agent starts it again.
 
-        `num_coming`: replacements that are no members yet, and without which the new workers must not begin.
+        Args:
+            why: the reason, for the user.
+            error: what is raised instead if a restart is impossible, or was tried too often.
+            num_coming: replacements that are no members yet, and without which the new workers must not begin.
+            needs_all: the script can't go on with fewer workers.
         """
         member = self._member
         if self._folder is None or member.view is None:

@@ -23,6 +23,7 @@ StepTime = Callable[[Mapping[str, float]], float]  # slowdown factors by worker 
 
 
 def spares_report(member: Member, step: int) -> list[int]:
+    """Return this worker's input to the choice of replacing a straggler: its node's ready spares, and its timings."""
     return [member.client.ready_spares, *member.timings.row(step)]
 
 
@@ -53,11 +54,13 @@ class Speeds:
         return self._agreed
 
     def due(self, step: int) -> bool:
+        """Return whether the members exchange their timings with the commit of this step."""
         return self._every > 0 and step % self._every == 0
 
     def add_reports(
         self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
+        """Merge all members' timings from a step's commit into the cost model; `spares` has each `spares_report`."""
         timings = merge_timings([row[1:] for row in spares], member.config.training.steps)
         self.standby = timings, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
@@ -67,7 +70,10 @@ class Speeds:
         return [self.agreed.step, int(self.agreed.token, 16) >> 1]  # 63 bits, to fit into an int64
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
-        """Give all members the newest cost model; true if that changes any, and so invalidates the plan."""
+        """Give all members the newest cost model; true if that changes any, and so invalidates the plan.
+
+        Collective; `rows` has each member's `version`.
+        """
         own_version = Speeds.version(self)  # without what a subclass adds
         if all(list(row) == own_version for row in rows):
             return False

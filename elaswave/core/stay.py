@@ -77,10 +77,12 @@ def _note_view(views: WorkerViews, mesh: Mesh, view: View) -> None:
 
 
 def current_stay() -> Stay | None:
+    """Return this process's membership between two trainings; None outside of that time, and in a forked child."""
     return _stay if _stay is not None and _stay.pid == os.getpid() else None
 
 
 def next_training() -> int:
+    """Return the index of the training that the script begins next; ask this outside of a training."""
     return 0 if (stay := current_stay()) is None else stay.training_index
 
 
@@ -94,7 +96,10 @@ def end_stay() -> Stay | None:
 
 
 def leave_at_exit(end_open_training: Callable[[], None] | None = None) -> None:
-    """Leave the job when the script ends; before that, end a training that no `with` block ends."""
+    """Register the exit handler that leaves the job when the script ends.
+
+    It first calls `end_open_training`, which ends a training that no `with` block ends.
+    """
     global _end_open_training
     _end_open_training = end_open_training or _end_open_training
     if not _is_exiting:

@@ -69,6 +69,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
 
 
 def begin_attempt(member: Member) -> None:
+    """Record that the script begins an attempt of the next step, and so is past its setup."""
     member.finish_line.attempted_step = member.step + 1
     successor.setup.is_running = False
 

@@ -30,7 +30,7 @@ def first_interrupting(current: View, received: Sequence[View], *, is_recovered:
 
 
 def end_of_interruptions(start: View, received: Sequence[View]) -> View:
-    """Follow interruptions from `start` to a view that no received view invalidates."""
+    """Return the view in which a recovery into `start` would end, as later views interrupt it one after another."""
     target = start
     while (later := first_interrupting(target, received, is_recovered=False)) is not None:
         target = later

@@ -143,6 +143,7 @@ class ReplacementWait:
             self._emit(f"the job has waited {duration(waited_s)} for replacements", waited_s)
 
     def _emit(self, message: str, waited_s: float | None = None) -> None:
+        """Record the start of the wait, or with `waited_s` its end, as an event; one survivor tells the user."""
         member = self._member
         member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
         if self._informs_user:

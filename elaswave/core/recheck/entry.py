@@ -62,9 +62,10 @@ def one_round(own_device: torch.device, seed: int, size: int) -> int:
 
 @cache
 def burn_in() -> str:
-    """Return the fingerprint of this host, and the digest of its burn-in round.
+    """Return this host's fingerprint and the digest of a short test computation, the burn-in round.
 
-    The round runs on the CPU, as a spare doesn't know its accelerator yet.
+    Workers with equal fingerprints compare digests when they join, to find a faulty processor. The round runs on the
+    CPU, as a spare doesn't know its accelerator yet.
     """
     return f"{fingerprint_of_host()} {one_round(device.CPU, 0, SIZE_AT_ENTRY):016x}"
 
@@ -85,7 +86,10 @@ def address_entries(member: "Member") -> dict[str, str]:
 
 
 def check_entry(member: "Member", view: View) -> None:
-    """Check a worker that has got a rank; raises Faulty if it must leave again."""
+    """Raise Faulty if this new worker's device has corrupted data before, or its burn-in differs from the others'.
+
+    The burn-in is a short test computation, whose digest each member of `view` has in its address.
+    """
     if (path := _bar_against(member)) is not None:
         raise Faulty(f"the device has corrupted data earlier in this run; to use it again, delete {path}")
     rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
@@ -127,6 +131,7 @@ def bar_device(member: "Member") -> None:
 
 
 def _has_bars(run_folder: Path) -> bool:
+    """Return whether some device was excluded from this run for corrupting data."""
     return patient_reads.wait_out(lambda: patient_reads.exists(of_first_training(run_folder) / BARRED))
 
 

@@ -58,6 +58,7 @@ class GoingBack:
     """
 
     def __init__(self, member: Member) -> None:
+        """Start without a rollback, or resume the search for corrupted steps for which this process was restarted."""
         self._member = member
         request = member.restart.request
         review = request.review if request and not member.training_index else {}
@@ -72,6 +73,7 @@ class GoingBack:
         return self.digests.get(step) not in (UNKNOWN, digest)
 
     def record(self, step: int, digest: int) -> None:
+        """Keep the digest of the weights after a step, to compare with if a rollback repeats that step."""
         if self._member.checkpoints.are_on or step <= UNSAVED_STEPS_MAX:
             self.digests.put(step, digest)
 
@@ -85,7 +87,7 @@ class GoingBack:
     def older_checkpoint(self, search: Search, distance: int = 0) -> str:
         """Return the path of an intact checkpoint for the next rollback, or `START`; empty if there is none.
 
-        Only one worker calls this.
+        `distance` is how many steps it should go back; see `Search.next_origin`. Only one worker calls this.
         """
         checkpoints = self._member.checkpoints
         if not self._member.restart.is_possible or self._member.training_index or checkpoints.folder is None:
@@ -104,7 +106,10 @@ class GoingBack:
         return ""
 
     def conclude(self, search: Search, first_wrong: int | None, *, speaks: bool) -> None:
-        """End the search: no further rollback follows."""
+        """End the search for corrupted steps; the worker that `speaks` tells the user which steps can be trusted.
+
+        `first_wrong` is the first repeated step that gave other weights, if any. No further rollback follows.
+        """
         self.search = None
         if not speaks:
             return
@@ -131,7 +136,13 @@ class GoingBack:
     # -- the workers that end ----------------------------------------------------------------------------------
 
     def ask(self, search: Search, checkpoint: str, num_workers: int, expelled_in: int, *, speaks: bool) -> None:
-        """Ask for the restart of the next rollback."""
+        """Write the request that all workers restart from `checkpoint`, to repeat the steps that may be corrupted.
+
+        Args:
+            num_workers: how many workers are started again.
+            expelled_in: the step in which the last faulty worker was found.
+            speaks: this worker tells the user.
+        """
         member = self._member
         origin = 0 if checkpoint == START else _step_of(folders.parse_path(checkpoint))
         self.search = replace(search, origin=origin)
@@ -159,6 +170,7 @@ class GoingBack:
 
 
 def _outcome_of(search: Search, first_wrong: int | None) -> str:
+    """Return the words that tell the user what the repeated steps of a rollback have shown."""
     if search.origin == search.last:
         return "the steps before can't be computed again"
     if first_wrong is None:

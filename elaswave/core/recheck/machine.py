@@ -24,7 +24,10 @@ KERNEL_VARIABLES = (
 
 
 def describe_machine(own_device: torch.device) -> str:
-    """Describe the machine as it is now: scripts may change these settings at any time."""
+    """Describe all that changes results without any fault: processor, threads, driver, and choice of kernels.
+
+    It is read anew each time, as scripts may change these settings at any time.
+    """
     facts = [_describe_cpu(), torch.backends.cpu.get_cpu_capability(), f"{torch.get_num_threads()} threads"]
     facts += [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(KERNEL_VARIABLES)]
     if own_device != device.CPU:
@@ -39,6 +42,7 @@ def describe_machine(own_device: torch.device) -> str:
 
 
 def fingerprint_of_host() -> str:
+    """Return a digest that is equal on hosts whose CPUs and builds of torch should give bitwise equal results."""
     return _short_digest([describe_machine(device.CPU), torch.__config__.show()])
 
 

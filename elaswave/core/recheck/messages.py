@@ -45,6 +45,7 @@ class WorkerProfile:
 
 
 def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequence[WorkerProfile]) -> str:
+    """Return the user's message about workers whose results differ: who, in what, the cause, and the remedy."""
     who = (" or " if finding.verdict.cause is Cause.ONCE else ", ").join(map(str, suspects))
     what = _result_of(finding)
     where = f", first in {finding.operation}" if finding.operation else ""
@@ -107,6 +108,7 @@ def describe_failed_burn_in(rank: int, host: str, num_agreeing: int) -> str:
 
 
 def describe_second_fault(finding: Finding, suspect: WorkerProfile, first_step: int) -> str:
+    """Return the error for a second faulty worker soon after that of `first_step`, which points to software."""
     return (
         f"{suspect} has computed wrong {_result_of(finding)}, and another worker had to leave in step {first_step}. So "
         "the cause is rather a library, or a script that does something else on one worker, than a processor; "

@@ -56,6 +56,7 @@ class OperationLog(RecordingMode):
         self.operations: dict[str, Operation] = {}
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operation, and record the digest of its results under that of its arguments, if it is comparable."""
         if any(kind is not torch.Tensor for kind in types):
             return NotImplemented  # the subclass goes first, and comes back with plain tensors
         kwargs = kwargs or {}
@@ -72,7 +73,10 @@ class OperationLog(RecordingMode):
         return {arguments: operation.results for arguments, operation in self.operations.items()}
 
     def compare(self, reference: Mapping[str, str], *, has_same_gradients: bool) -> Difference:
-        """Return how this log differs from the `results` of another one."""
+        """Return how this log differs from `reference`, the `results` of another worker's log, and where it begins.
+
+        Other results for the same arguments come first; other operations count only without `has_same_gradients`.
+        """
         for arguments, operation in self.operations.items():
             if reference.get(arguments, operation.results) != operation.results:
                 return Difference(Divergence.RESULT, operation.name, operation.place)
@@ -95,6 +99,7 @@ def _without_garbage(tensor: Any) -> Any:
 
 
 def has_values(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a plain dense one with its data in memory, so that it can be digested."""
     if tensor.layout is not torch.strided or tensor.is_meta or tensor.is_nested or tensor.is_quantized:
         return False
     return tensor.numel() == 0 or tensor.untyped_storage().nbytes() > 0  # libraries free that of gathered weights

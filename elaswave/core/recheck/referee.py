@@ -79,11 +79,14 @@ class Docket:
         return [worker_id for worker_id, checked_in in self.newcomers.items() if checked_in == step]
 
     def forces(self, step: int) -> bool:
-        """Return whether some batch of this step is checked whatever is drawn."""
+        """Return whether some batch of this step must be computed twice, whatever the random schedule says."""
         return step in self.forced_steps or step in self.newcomers.values()
 
     def forcing(self, step: int) -> "Docket":
-        """Return a copy in which this step is checked whatever is drawn, and earlier forced steps are dropped."""
+        """Return a copy in which this step must be checked, whatever the random schedule says.
+
+        Earlier forced steps are dropped.
+        """
         return replace(self, forced_steps=[step, *(later for later in self.forced_steps if later > step)])
 
 
@@ -151,11 +154,9 @@ class Referee:
 
     @property
     def checks_newcomers(self) -> bool:
-        """Whether new workers are checked.
+        """Whether the results of new workers are checked against those of older ones.
 
         That holds even where no batches are rechecked by default, as a new worker on a GPU may have other kernels.
-
-        They are also where no share of the batches is by default, as a new worker on a GPU may have other kernels.
         """
         member = self._member
         is_wanted = member.config.elasticity.recheck > 0 and (self.is_asked_for or member.is_exact)
@@ -193,7 +194,10 @@ class Referee:
         self.docket = replace(self.docket, newcomers=waiting | dict.fromkeys(worker_ids, step))
 
     def rulings_so_far(self) -> list[Any]:
-        """Return what rulings have changed, for workers that a failure interrupted before they could enforce one."""
+        """Return the state of the checks and of a rollback, for other workers to pass to `adopt_rulings`.
+
+        A failure may have interrupted those workers before they could enforce the last ruling.
+        """
         search = self.going_back.search
         return [asdict(self.docket), search and asdict(search)]
 
@@ -217,6 +221,11 @@ class Referee:
         self._note_own_start(is_late=is_late)
 
     def _note_own_start(self, *, is_late: bool) -> None:
+        """Record since which step this worker computes, which bounds the steps that it may have corrupted.
+
+        `is_late` says that the others have trained without it. If checks are on, older checkpoints are kept from here
+        on, to roll back to.
+        """
         self._is_late = is_late
         self._member.checkpoints.keep_older(is_on=self.share > 0 and self._member.client.fileno() is not None)
         search = self.going_back.search
@@ -225,7 +234,7 @@ class Referee:
         )  # the devices were there before
 
     def compare_sums(self, workers: Workers, own_digests: SumDigests) -> Finding | None:
-        """Audit a reduction; None if its digests add up. Collective."""
+        """Check by digests that the gradients were summed correctly; return who is suspect, or None. Collective."""
         totals, summaries = exchange(workers.group, own_digests.total, "sums", parts=digest_sums(own_digests.parts))
         suspects = [workers.ids[index] for index in wrong_shares([summaries["parts"]], totals)]
         if not suspects:
@@ -238,7 +247,12 @@ class Referee:
     def hold_inquiry(
         self, workers: Workers, batch: int, evidence: Evidence | None, *, needs_proof: bool
     ) -> Finding | None:
-        """Find out why results differ; None if they don't any more. A worker without batches has no evidence."""
+        """Find out why workers got different gradients for a batch; None if they don't any more. Collective.
+
+        Args:
+            evidence: this worker's results from repeating the batch; None if it has no batches.
+            needs_proof: a wrong result may have other causes here than the processor, as on the main worker.
+        """
         own_row = evidence and [evidence.team, asdict(self._testify(evidence, needs_proof=needs_proof))]
         teams = dict[str, list[Testimony]]()
         for team, facts in filter(None, workers.gather("testifies", own_row)):
@@ -270,7 +284,10 @@ class Referee:
     def _compare_operations(
         self, workers: Workers, evidence: Evidence | None, witnesses: Sequence[str]
     ) -> dict[str, Difference]:
-        """Return, by worker id, how each worker's operations differ from those of the witnesses. Collective."""
+        """Return, by worker id, how each worker's recorded operations differ from the reference. Collective.
+
+        `witnesses` are the ids of the workers whose logs are that reference.
+        """
         results = dict[str, str]()
         logged = 0
         for source in map(workers.ids.index, witnesses):
@@ -287,6 +304,7 @@ class Referee:
         }
 
     def _testify(self, evidence: Evidence, *, needs_proof: bool) -> Testimony:
+        """Return what this worker tells the others about a disputed batch: its digests, its machine, and its age."""
         member = self._member
         return Testimony(
             worker_id=member.client.worker_id,
@@ -301,7 +319,7 @@ class Referee:
     # -- rulings: all workers prepare one together, which changes nothing yet ------------------------------------
 
     def set_inquiry(self, workers: Workers, batch: int | None) -> Ruling:
-        """Return a ruling that opens an inquiry into `batch`, or with None leaves no inquiry open."""
+        """Return a ruling that makes all workers repeat the disputed `batch`; with None, it ends such an inquiry."""
         return Ruling(
             epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
         )
@@ -311,7 +329,9 @@ class Referee:
         return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
 
     def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
-        """Prepare the ruling on a finding, with a rollback if earlier steps may be corrupted. Collective.
+        """Decide what follows from a wrong result, with a rollback if earlier steps may be corrupted. Collective.
+
+        Nothing changes until `enforce`. The lower the `chance_of_check` of a step, the further the rollback goes.
 
         `steps_repeat` says that repeated steps would be bitwise identical, as far as this worker knows.
         """
@@ -332,7 +352,7 @@ class Referee:
         return replace(ruling, search=search, checkpoint=checkpoint)
 
     def _describe(self, workers: Workers, finding: Finding) -> Ruling:
-        """Return the ruling on a finding, with its message but without a rollback. Collective."""
+        """Return what follows from a wrong result, with the user's message, but without a rollback. Collective."""
         verdict = finding.verdict
         rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
         others = {worker_id: WorkerProfile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
@@ -354,7 +374,10 @@ class Referee:
         )
 
     def rule_on_weights(self, workers: Workers, digest: int) -> Ruling | None:
-        """Record the digest that all workers have after the last step; returns a ruling if a rollback ends there."""
+        """Record the digest of the weights after the last step; in a rollback, compare it with the earlier one.
+
+        Returns a ruling once a repeated step differs, or all are repeated: to end the search, or go back further.
+        """
         step = self._member.step
         search = self.going_back.search
         if search is None:
@@ -371,6 +394,10 @@ class Referee:
         return replace(ruling, search=search, first_wrong=first_wrong, checkpoint=checkpoint)
 
     def _agree_on_checkpoint(self, workers: Workers, speaker: str, search: Search, distance: int = 0) -> str:
+        """Let the worker `speaker` choose the checkpoint to roll back to, and return its choice on all. Collective.
+
+        See `GoingBack.older_checkpoint`.
+        """
         speaks = speaker == self._member.client.worker_id
         own_choice = self.going_back.older_checkpoint(search, distance) if speaks else ""
         return workers.gather("looks for an older checkpoint", own_choice)[workers.ids.index(speaker)]
@@ -427,6 +454,7 @@ class Referee:
                 workers.group.barrier()
 
     def _record(self, ruling: Ruling) -> None:
+        """Write the event about the wrong result that a ruling is on, if any; tell the user unless the job ends."""
         finding = ruling.finding
         if finding is None or ruling.suspect is None:
             return
@@ -449,7 +477,11 @@ class Referee:
 
 
 def _docket_after(docket: Docket, finding: Finding) -> Docket:
-    """Return the state of the checks after a finding: with a further strike, without the suspects', or stopped."""
+    """Return the state of the checks after a finding.
+
+    A transient mismatch counts as a strike against its suspect. Suspects that leave lose their strikes, and any other
+    cause stops the checks.
+    """
     suspect = finding.verdict.suspects[0]
     strikes = {
         worker_id: steps for worker_id, steps in docket.strikes.items() if worker_id not in finding.verdict.suspects

@@ -42,6 +42,7 @@ def is_drawn(seed: int, step: int, chance: float) -> bool:
 
 
 def drawn_batch(seed: int, step: int, num_batches: int) -> int:
+    """Return the number of the batch that is computed again in a checked step; all members draw the same."""
     return _draw(seed, step, 1) % num_batches
 
 
@@ -65,9 +66,10 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
 
 
 def checks_of_newcomers(new_turns: Collection[int], num_owners: int, num_workers: int) -> Checks:
-    """Return checks that cost one computation for each new worker.
+    """Return the checks that verify new workers, at the cost of one further computation for each of them.
 
-    The first `num_owners` turns have batches, and not all of these are new.
+    A worker's turn is its position in the order in which batches are dealt. The first `num_owners` turns have batches,
+    and not all of these are in `new_turns`.
 
     The worker before a new one computes that one's first batch. If it is new itself, it is checked in the same way, and
     so on up to an old one. A new worker without batches computes one of another.
@@ -81,6 +83,7 @@ def checks_of_newcomers(new_turns: Collection[int], num_owners: int, num_workers
 
 
 def _draw(seed: int, *place: int) -> int:
+    """Return 64 pseudo-random bits that depend only on the seed and on `place`, such as the step."""
     key = mix(seed ^ STREAM)
     for part in place:
         key = mix(key ^ part)

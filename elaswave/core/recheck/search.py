@@ -28,6 +28,7 @@ class Search:
     has_other_start: bool = False
 
     def _reach(self, distance: int) -> int:
+        """Return how many steps the next rollback goes back: `distance`, or twice as far as before if that is more."""
         return max(distance, 2 * (self.last - self.origin))
 
     def is_worth_starting_over(self, distance: int, steps_between_checkpoints: int) -> bool:

@@ -66,6 +66,7 @@ class Testimony:
         return len(set(self.repeated)) == 1
 
     def agrees_with(self, other: "Testimony") -> bool:
+        """Return whether all of this worker's digests of the batch equal the first one that `other` has repeated."""
         return {*self.earlier, *self.repeated} == {other.repeated[0]}
 
 
@@ -84,6 +85,7 @@ def disputed_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> int | None
 
 
 def count_compared(results: Sequence[Mapping[str, Sequence[int]]]) -> int:
+    """Return how many batches were computed more than once, given each worker's digests by batch number."""
     return sum(len(digests) > 1 for digests in _by_batch(results).values())
 
 
@@ -106,7 +108,10 @@ def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[
 
 
 def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
-    """Return the testimony of the oldest worker among those that repeat the most common result."""
+    """Return the testimony that all others are judged against.
+
+    It is that of the oldest worker among those that repeat the most common result.
+    """
     steady = [testimony for testimony in testimonies if testimony.is_steady] or testimonies
     votes = Counter(testimony.repeated[0] for testimony in steady)
     return min(steady, key=lambda testimony: (-votes[testimony.repeated[0]], testimony.seniority))
@@ -135,7 +140,10 @@ def with_teammates(verdict: Verdict, teams: Collection[Sequence[Testimony]]) -> 
 
 
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
-    """Return the cause of a mismatch and the suspects; None if all agree, as the deviating worker has failed since."""
+    """Return the cause of a mismatch and the suspects; None if all agree, as the deviating worker has failed since.
+
+    `testimonies` has each worker's results from repeating the batch, `strikes` its earlier transient mismatches.
+    """
     reference = reference_of(testimonies)
     dissenters = [testimony for testimony in testimonies if not testimony.agrees_with(reference)]
     if not dissenters:
