@@ -28,7 +28,10 @@ group."""
 def exchange_notes(
     group: "Group", tag: int, note: bytes, *, receivers: Sequence[int] = (), senders: Sequence[int] = ()
 ) -> list[bytes]:
-    """Send a note of any length to some members, and return those of `senders`, in the round `tag`."""
+    """Send a note (bytes of any length) to the ranks `receivers`, and return the notes of the ranks `senders`.
+
+    `tag` identifies this round of the collective, and is the same on all members.
+    """
     mesh = group.mesh
     peers = [group.members[rank] for rank in receivers]
     mesh.await_links(peers)
@@ -147,6 +150,7 @@ def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dty
 
 
 def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+    """Gather all members' parts into `out` along the tree; `cuts` has each member's byte ranges of `out`."""
     all_cuts = np.concatenate(cuts)
     parts = reduce_bytes(group, source.tobytes(), lambda values, _: b"".join(values))
     scatter(np.frombuffer(checked(group, parts, size_of(all_cuts)), np.uint8), all_cuts, out)

@@ -57,7 +57,10 @@ class BackgroundReader:
             raise PeerLost(0)
 
     def _barrier(self, number: int = 0) -> list[int]:
-        """Wait until all members have called this; returns their numbers."""
+        """Wait until all members have called this, and return the `number` that each has passed, by rank.
+
+        It polls the counters in the members' memory, as this thread may send no messages.
+        """
         count = int(self._board[0]) + 1
         self._board[1 + count % 2] = number
         self._board[0] = count  # a member that sees this goes on, by one round at most

@@ -87,6 +87,7 @@ class Backstop:
         threading.Thread(target=watch, args=arguments, name="elaswave-nccl-backstop", daemon=True).start()
 
     def note_python_runs(self) -> None:
+        """Tell the C thread that Python isn't frozen, so that it leaves aborting NCCL to the guard's thread."""
         self._shared.polls_without_python = 0
 
     def note_group_ended(self) -> None:

@@ -28,6 +28,7 @@ ALIGN_BYTES = 64
 
 
 def wait(group: "Group", handles: Iterable[PendingMessage]) -> None:
+    """Wait until all these sends and receives are complete; raises PeerLost if a newer view interrupts."""
     pending = list(handles)
 
     def done() -> bool:
@@ -163,6 +164,11 @@ class PieceExchange:
     def __init__(
         self, group: "Group", source: np.ndarray, runs: Sequence[Sequence[np.ndarray]], out: np.ndarray
     ) -> None:
+        """Post the first receives, and send the first pieces.
+
+        `runs` has, by rank, the pieces of `source` that the member sums, each as byte ranges. `out` is where the caller
+        puts the sums; it may overlap `source`.
+        """
         self._group = group
         self._source = source
         self._runs = runs
@@ -194,11 +200,13 @@ class PieceExchange:
         return parts
 
     def finish(self) -> None:
+        """Send the pieces that members with larger shares still need, and wait for all sends."""
         for number in range(len(self._local_runs) + PIECES_AHEAD, max(map(len, self._runs))):
             self._send(number)
         wait(self._group, self._sending)
 
     def _post(self, number: int) -> None:
+        """Begin to receive all peers' values of piece `number` of this member's share, into reused buffers."""
         if number >= len(self._local_runs):
             return
         group = self._group
@@ -212,6 +220,7 @@ class PieceExchange:
         self._posted.append((handles, parts))
 
     def _send(self, number: int) -> None:
+        """Begin to send each peer this member's values of piece `number` of that peer's share."""
         group = self._group
         while self._sending and self._sending[0].done:
             self._sending.popleft()
@@ -266,7 +275,13 @@ def reduce_in_place(
     local_spans: np.ndarray,
     dtype: torch.dtype,
 ) -> None:
-    """Sum `local_spans`, (spans, 2) byte offsets, of opened tensors over all members, in order of rank."""
+    """Sum this member's part of a tensor over all members into `out`, in order of rank, by reading their memory.
+
+    Args:
+        source: the bytes of this member's tensor.
+        addresses: where the peers have theirs, from `opened_for_reading`.
+        local_spans: the part to sum, as (spans, 2) byte offsets.
+    """
     blocks = group.mesh.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
     offset = 0
     for first, last in local_spans.tolist():
@@ -296,7 +311,10 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
 
 
 def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
-    """Copy the others' opened parts to their spans of `out`; `cuts` has them per member, (spans, 2) byte offsets."""
+    """Copy the peers' parts into `out`, by reading their memory at the `addresses` from `opened_for_reading`.
+
+    `cuts` has each member's place in `out`, as (spans, 2) byte offsets.
+    """
     for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
         offset = 0
         for start, stop in cuts[rank].tolist():
@@ -325,6 +343,7 @@ class ExposedTensors:
         copy: CopyFromMember,
         meet: Callable[[], object],
     ) -> None:
+        """Read each member's table of tensors (see `packed_table_of`) from its memory, at `addresses` by rank."""
         self.copy = copy
         self.meet = meet
         self.tables = list[Table]()

@@ -126,6 +126,7 @@ class DeviceGroup(NoMemoryAccess):
             staging.copies.join()
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Sum a device tensor over the members, and put this member's `spans` in `out`; see `Group.reduce_scatter`."""
         parts = blocks(spans or equal_spans(x.numel(), self.size), block_elements(self.size))
         offset = 0
         with self.reducing(x, parts) as reduce_next:
@@ -135,6 +136,7 @@ class DeviceGroup(NoMemoryAccess):
                 offset += size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Gather all members' parts into a device tensor, in blocks through host memory; see `Group.all_gather`."""
         if self.size == 1:
             spans = spans or equal_spans(out.numel(), 1)
             spread(x, spans[0], out)
@@ -209,12 +211,14 @@ class DeviceGroup(NoMemoryAccess):
         return arrived, on_host, packed_spans
 
     def _copy_spans(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
+        """Concatenate spans of a device tensor into `out`, which is all that a reduction does with one member."""
         if out.is_cpu:
             self._staging.mesh.await_device(record_event(self.device))
         collect(x, spans, out)
 
 
 def _bytes_from(start: int, messages: Messages) -> list[torch.Tensor]:
+    """Return what one round of a shift transfers: up to `SHIFT_BYTES` of each tensor, from byte `start` on."""
     return [tensor.view(-1).view(torch.uint8)[start : start + SHIFT_BYTES] for _, tensor in messages]
 
 

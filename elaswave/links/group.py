@@ -52,6 +52,7 @@ class Group:
         self.edit(epoch, spec)
 
     def edit(self, epoch: int, spec: GroupSpec) -> None:
+        """Move the group to the view `epoch`, with the members of `spec`; the count of its collectives starts anew."""
         self.epoch = epoch
         self._sequence = 0
         self._has_full_mesh = False
@@ -77,6 +78,7 @@ class Group:
         return self.position.neighbours if self.is_large else self.peer_ranks
 
     def key(self, rank: int, tag: int) -> Key:
+        """Return the key by which inbox and outbox match the messages of a tag to or from the member `rank`."""
         return self.members[rank], self.id, self.epoch, tag
 
     def next_tag(self) -> int:
@@ -188,6 +190,11 @@ class Group:
         out: torch.Tensor,
         spans: Spans | None,
     ) -> None:
+        """Sum this member's `spans` of `x` over all members into `out`, as one part of `reducing`.
+
+        `source` is `x` as bytes. With `addresses`, the peers' tensors are read in their memory; otherwise they travel
+        through sockets.
+        """
         result = flat(out)
         cuts = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
         if self.size == 1:
@@ -205,6 +212,7 @@ class Group:
         return self.is_large and num_bytes <= TREE_BYTES_MAX and not self._has_full_mesh
 
     def _reads_in_place(self, num_bytes: int) -> bool:
+        """Return whether a collective of this size reads the peers' memory directly, in place of using sockets."""
         return self.size > 1 and num_bytes >= IN_PLACE_BYTES_MIN and self._all_can_read()
 
     def _all_can_read(self) -> bool:
@@ -239,7 +247,10 @@ class Group:
             collectives.all_gather(self, source, result, cuts)
 
     def reduce_bytes(self, value: bytes, merge: agreements.Merge) -> bytes:
-        """Return what `merge` makes of all members' values, whose lengths may differ."""
+        """Merge the members' values, whose lengths may differ, and return the result on all members. Collective.
+
+        `merge` gets the values of consecutive members or subtrees, and whether these are the whole group.
+        """
         return agreements.reduce_bytes(self, value, merge)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:
@@ -255,6 +266,10 @@ class Group:
     def _checked_byte_spans(
         self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int
     ) -> list[np.ndarray]:
+        """Return each member's spans of a tensor as byte offsets; without `spans`, the members get equal parts.
+
+        Raises ValueError unless there are spans for each member, and this member's add up to `own_bytes`.
+        """
         cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
         if len(cuts) != self.size:
             raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")

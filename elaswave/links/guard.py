@@ -57,6 +57,7 @@ class Guard:
     """
 
     def __init__(self, group: Guarded, mesh: Mesh, predecessor: str) -> None:
+        """Prepare to watch a group; `predecessor` is the id of the member that is named if an operation stalls."""
         self._group = group
         self._mesh = mesh
         self._epoch = mesh.epoch

@@ -59,7 +59,10 @@ class Send(PendingMessage):
             self.done = True
 
     def _push_offers(self, link: Link) -> None:
-        """Let the peer read the buffer in place; a final empty frame confirms that it didn't change meanwhile."""
+        """Send the addresses of the buffer's pieces, so that a peer on this host reads them in place.
+
+        A final empty frame confirms that the buffer didn't change meanwhile.
+        """
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         address = address_of(self.buffer)
@@ -75,7 +78,10 @@ class Send(PendingMessage):
             self.done = True
 
     def _push_loans(self, link: Link) -> None:
-        """Let the peer read copies: a full socket would make it wait until this worker makes progress again."""
+        """Send the addresses of copies of the buffer's pieces (loans), which a peer on this host reads in place.
+
+        Through a full socket, the peer would have to wait until this worker makes progress again.
+        """
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         while self.sent_bytes < total and len(link.loans) < OFFERS_MAX and not link.is_closed:
@@ -88,6 +94,7 @@ class Send(PendingMessage):
         self.done = self.sent_bytes == total
 
     def _push_inline(self, link: Link) -> None:
+        """Send the buffer's bytes through the socket; a patient send pauses whenever the link has a queue."""
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         view = self.buffer.data
@@ -129,11 +136,16 @@ class Outbox:
         return send
 
     def push(self) -> None:
+        """Advance all incomplete sends as far as their links allow, the urgent ones first."""
         blocked: set[str] = set()
         self._urgent = self._push_each(self._urgent, blocked)
         self._patient = self._push_each(self._patient, blocked)
 
     def _push_each(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
+        """Advance these sends in order, and return the incomplete ones.
+
+        `blocked` collects the peers with an incomplete send, which later sends to them must not overtake.
+        """
         waiting: deque[Send] = deque()
         for send in sends:
             link = self._links.get(send.peer)
@@ -256,6 +268,10 @@ class Inbox:
         link.send(pack(FrameKind.EPOCH, epoch=self.epoch))
 
     def _deliver(self, link: Link, frame: Frame, payload: Payload | None, key: Key, receive: Receive) -> None:
+        """Put a frame's data into the buffer of a posted receive, and complete the receive with its last frame.
+
+        An offer or a loan has only an address, so its data is read from the sender's memory.
+        """
         start = receive.received_bytes
         stop = receive.received_bytes + frame.size
         if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
@@ -309,7 +325,10 @@ def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
 
 
 def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
-    """Read what a peer has offered, and confirm it; false when that can't be read any more."""
+    """Read the data that a frame points to in the peer's memory into `out`, and confirm that to the peer.
+
+    Returns false when that memory can't be read any more.
+    """
     if not link.read_peer_memory(frame.place, out):
         return False
     link.send(pack(FrameKind.TAKEN, epoch=frame.epoch, place=frame.place))
@@ -317,6 +336,7 @@ def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
 
 
 def _release_offer(link: Link, place: int) -> None:
+    """Record that the peer has read the piece at the address `place` in this worker's memory; a copy is freed."""
     if link.loans.pop(place, None) is not None:
         return
     if not link.offers:

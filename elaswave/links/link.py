@@ -82,6 +82,7 @@ class PeerMemory:
 
 
 def _left_after(transfers: Sequence[Transfer], num_copied: int) -> list[Transfer]:
+    """Return the transfers that remain after their first `num_copied` bytes have been copied."""
     for index, (source, target, num_bytes) in enumerate(transfers):
         if num_copied < num_bytes:
             return [(source + num_copied, target + num_copied, num_bytes - num_copied), *transfers[index + 1 :]]
@@ -144,6 +145,7 @@ class Frame(NamedTuple):
 def pack(
     kind: int, *, last: bool = False, group: int = 0, epoch: int = 0, tag: int = 0, size: int = 0, place: int = 0
 ) -> bytes:
+    """Return a frame's header; `FrameKind` says what `size` and `place` mean for each kind."""
     return HEADER.pack(kind, LAST_FLAG if last else 0, 0, group, epoch, tag, size, place)
 
 
@@ -205,6 +207,7 @@ class Link:
     """
 
     def __init__(self, owner: LinkOwner, sock: socket.socket, handshake: Handshake, hello: bytes) -> None:
+        """Wrap a socket; `hello`, this worker's id and read probe, is sent once the handshake has succeeded."""
         sock.setblocking(False)
         self._owner = owner
         self.sock = sock
@@ -234,7 +237,7 @@ class Link:
         self._send_introduction(self._handshake.hello())
 
     def _send_introduction(self, data: bytes) -> None:
-        """Send a part of the introduction, which belongs to no epoch and is never dropped."""
+        """Send a part of the handshake or of the hello; unlike other frames, it is not dropped at a new epoch."""
         self._enqueue(_QueuedFrame([memoryview(data)], started=True))
 
     def open_memory(self) -> None:
@@ -292,6 +295,7 @@ class Link:
         self._queue.clear()
 
     def flush(self) -> None:
+        """Send queued frames until the socket is full; while some remain, have the mesh watch for room in it."""
         try:
             while self._queue:
                 self._send_some()
@@ -304,6 +308,7 @@ class Link:
             self._owner.want_write(self, self._wants_write)
 
     def _send_some(self) -> None:
+        """Send the first queued frames with one system call, and remove those that are complete."""
         buffers: list[memoryview] = []
         for queued in self._queue:
             buffers += queued.rest
@@ -314,7 +319,10 @@ class Link:
             self._queue.popleft()
 
     def leave_epoch(self) -> None:
-        """Drop unsent frames, finish a half-sent one, and discard the rest of a half-received payload."""
+        """Abandon the messages of the old view, so that the connection can be reused in the next one.
+
+        Unsent frames are dropped, a half-sent one is finished, and the rest of a half-received payload is discarded.
+        """
         self.offers = 0
         self._late_loans = self.loans
         self.loans = {}
@@ -323,6 +331,7 @@ class Link:
             self._payload_rest = memoryview(bytearray(self._payload_missing_bytes))
 
     def on_event(self, mask: int) -> None:
+        """Write and read as the epoll event `mask` allows, and tell the mesh if the connection has broken."""
         if mask & select.EPOLLOUT:
             self.flush()
         if mask & ~select.EPOLLOUT and not self.is_closed:
@@ -334,6 +343,7 @@ class Link:
                 self._owner.on_link_broken(self, str(error))
 
     def _read(self) -> None:
+        """Read what has arrived, and pass complete frames to the mesh; reads are limited, so other links get a turn."""
         while not self.is_up:
             if not self._read_introduction():
                 return
@@ -352,6 +362,7 @@ class Link:
                 return
 
     def _read_payload(self) -> bool:
+        """Read more of a half-received payload into its target, and pass the frame to the mesh once it is complete."""
         assert self._payload_rest is not None
         got = self.sock.recv_into(self._payload_rest, self._payload_missing_bytes)
         if not got:
@@ -415,6 +426,7 @@ class Link:
         return True
 
     def _accept_hello(self, data: bytes) -> None:
+        """Take the peer's id and read probe from its first frame, and tell the mesh that the link is up."""
         frame = parse(data, 0)
         self._unparsed = b""
         if frame.kind != FrameKind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:

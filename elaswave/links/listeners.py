@@ -22,6 +22,7 @@ class Listeners:
     """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
 
     def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
+        """Open the listeners that `transport` allows, and describe them in `address`, which other workers dial."""
         self._host_id = host_id
         self._transport = transport
         self.address: dict[str, object] = {"host_id": host_id}
@@ -69,6 +70,7 @@ class Listeners:
         return is_same_host and isinstance(address.get("unix"), str)
 
     def dial(self, peer: str, address: Mapping[str, object]) -> socket.socket:
+        """Begin to connect to a worker at its `address`, without blocking: by unix socket on this host, else by TCP."""
         tcp = address.get("tcp")
         if self.is_local(address):
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -100,6 +102,7 @@ class Listeners:
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
     def overdue_fds(self) -> list[int]:
+        """Return the descriptors of accepted connections whose time to authenticate has run out."""
         return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
 
     def close(self) -> None:
@@ -124,6 +127,7 @@ def _enlarge_buffers(sock: socket.socket) -> None:
 
 @cache
 def _is_granted(option: int, num_bytes: int) -> bool:
+    """Return whether the kernel gives a socket a buffer of this size; `option` is SO_SNDBUF or SO_RCVBUF."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, option, num_bytes)
         return probe.getsockopt(socket.SOL_SOCKET, option) >= num_bytes

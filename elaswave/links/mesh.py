@@ -229,7 +229,13 @@ class Mesh:
         return [os.fstat(fd).st_ino for fd in self._listeners.sockets]
 
     def edit(self, epoch: int, addresses: Mapping[str, Mapping[str, object]], groups: Mapping[str, GroupSpec]) -> None:
-        """Enter an epoch in place: keep healthy links, open missing ones, drop links and groups not named here."""
+        """Enter a new view in place: keep healthy links, open missing ones, drop links and groups not named here.
+
+        Args:
+            epoch: the number of the view.
+            addresses: the addresses of its members, by worker id.
+            groups: this worker's groups, by name.
+        """
         self._epoch_watch.enter(epoch)
         links = self.links
         for peer in links.keys() - addresses.keys():
@@ -263,6 +269,7 @@ class Mesh:
         self._wanted.setdefault(peer, 0.0)
 
     def await_links(self, peers: Iterable[str]) -> None:
+        """Ask for the missing links to these workers, and wait for them; links broken in this epoch are skipped."""
         if missing := [peer for peer in peers if peer not in self.links and self._may_link(peer)]:
             for peer in missing:
                 self.request_link(peer)
@@ -292,6 +299,7 @@ class Mesh:
         self._edit_groups(groups, [name for name in groups if groups[name] != old_specs.get(name)])
 
     def _edit_groups(self, groups: Mapping[str, GroupSpec], changed: Iterable[str]) -> None:
+        """Delete the groups that are not in `groups`, and create or update those whose names are in `changed`."""
         self.edit_count += 1
         for name in self._groups.keys() - groups.keys():
             del self._groups[name]
@@ -383,9 +391,10 @@ class Mesh:
                 link.send(pack(FrameKind.PROGRESS, epoch=self.epoch))
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
-        """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know.
+        """Ask the awaited `peers` to tell when they are in a newer epoch, or this worker might wait for them in vain.
 
-        It also tells those in an older one that they are awaited; so a few that have no link yet get one.
+        `asked` has the links that this wait has asked already. The question also tells peers in an older epoch that
+        they are awaited; so a few that have no link yet get one.
         """
         peers = [*peers]
         for peer in peers:
@@ -396,6 +405,10 @@ class Mesh:
                 link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))
 
     def _next_events(self, timeout_s: float, busy_until_s: float) -> list[tuple[int, int]]:
+        """Return the next epoll events: poll busily until `busy_until_s`, then block for up to `timeout_s`.
+
+        Busy polling is skipped if the host has more workers than cores.
+        """
         while self._has_own_core and SYSTEM.monotonic() < busy_until_s:
             if events := self._epoll.poll(0):
                 return events
@@ -424,6 +437,7 @@ class Mesh:
                     self._drop(self._links_by_fd[fd])
 
     def _read_attached(self, fd: int) -> None:
+        """Call the handler of a descriptor from `attach`; if it raises, remember that, so that later waits retry it."""
         try:
             self._attached[fd]()
         except Exception:
@@ -445,6 +459,7 @@ class Mesh:
             self._add_link(sock, initiator=False)
 
     def _dial_wanted(self) -> None:
+        """Dial the workers to which a link was requested, each at most once in `REDIAL_S`."""
         now_s = SYSTEM.monotonic()
         for peer in sorted(self._wanted.keys() - self._dialled.keys()):
             if self._wanted[peer] <= now_s and self._may_link(peer):
@@ -461,6 +476,7 @@ class Mesh:
         self._dialled[peer].peer = peer
 
     def _add_link(self, sock: socket.socket, *, initiator: bool) -> Link:
+        """Make a link of a socket that this worker has dialled (`initiator`) or accepted, and begin its handshake."""
         self._listeners.set_options(sock)
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         probe = self._probe.published if sock.family == socket.AF_UNIX else bytes(PROBE_BYTES)
@@ -509,6 +525,7 @@ class Mesh:
             self._suspect(link.peer, why)
 
     def report_broken_links(self) -> None:
+        """Report the peers with broken links as suspect again, as the primary forgets such reports with every view."""
         for peer in self._epoch_watch.broken_since_s:
             self._suspect(peer, "the link is still broken")
 

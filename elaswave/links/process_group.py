@@ -67,6 +67,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
         return completed_work(list(tensors))
 
     def _reduce_extreme(self, x: torch.Tensor, pick: Callable[..., torch.Tensor]) -> None:
+        """Replace `x` with its elementwise maximum or minimum over all members; `pick` is `torch.amax` or `amin`."""
         whole = x.new_empty(self.group.size * x.numel())
         self.group.all_gather(x.view(-1), whole)
         x.copy_(pick(whole.view(self.group.size, *x.shape), dim=0))
@@ -186,6 +187,7 @@ class AnyDeviceProcessGroup(ElasticProcessGroup):
 
 
 def _through_host(name: str) -> Callable[..., dist.Work]:
+    """Return a version of the `ElasticProcessGroup` method `name` that also takes tensors on an accelerator."""
     operation = getattr(ElasticProcessGroup, name)
 
     def method(self: AnyDeviceProcessGroup, *args: Any, **options: Any) -> dist.Work:

@@ -56,7 +56,9 @@ class TopicsDiffer(ProtocolError):
 
 
 def exchange(group: Group, row: Any, topic: str = "", **summaries: Summary) -> Reports:
-    """All-gather every member's row, and merge the summaries. Collective, in one round.
+    """All-gather a JSON value (`row`) from every member, and merge the summaries. Collective, in one round.
+
+    `topic` names the purpose of the exchange.
 
     Raises TopicsDiffer if the members pass different topics or summaries.
     """
@@ -116,6 +118,7 @@ def _merge(topic: str, summaries: Mapping[str, Summary], messages: list[bytes], 
 def _merge_summaries(
     summaries: Mapping[str, Summary], parts: list[dict[str, Any]], *, is_whole: bool
 ) -> dict[str, Any]:
+    """Merge several members' values of each summary, by name; with `is_whole`, these are all, so also finish it."""
     merged = {name: summary.merge([part[name] for part in parts]) for name, summary in summaries.items()}
     return {name: summary.finish(merged[name]) for name, summary in summaries.items()} if is_whole else merged
 
@@ -134,6 +137,7 @@ def _join(head_line: bytes, runs: Iterable[tuple[int, bytes]]) -> bytes:
 
 
 def _split(message: bytes) -> tuple[bytes, list[tuple[int, bytes]]]:
+    """Split a message into its first line, with topic and summaries, and its rows, each with a count of members."""
     head_line, *lines = message.split(b"\n")
     try:
         return head_line, [(abs(int(count, 16)), row) for count, row in (line.split(b" ", 1) for line in lines)]
@@ -189,6 +193,7 @@ def digest_sums(digests: Sequence[int]) -> Summary:
 
 
 def digests_by_rank(digest: int) -> Summary:
+    """Return a summary that gives every member's digest, in order of rank."""
     return _packed([digest], "Q", chain.from_iterable)
 
 

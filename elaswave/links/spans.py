@@ -11,6 +11,7 @@ Messages = Sequence[tuple[int, torch.Tensor]]
 
 
 def equal_spans(num_elements: int, num_members: int) -> list[tuple[tuple[int, int]]]:
+    """Split a flat tensor into nearly equal parts, and return each member's single (start, stop) range."""
     bounds = [num_elements * i // num_members for i in range(num_members + 1)]
     return [((bounds[i], bounds[i + 1]),) for i in range(num_members)]
 
@@ -24,6 +25,7 @@ def byte_spans(spans: Spans, element_size: int) -> list[np.ndarray]:
 
 
 def size_of(cuts: np.ndarray) -> int:
+    """Return the total length of (start, stop) ranges, given as an array of shape (spans, 2)."""
     return int((cuts[:, 1] - cuts[:, 0]).sum())
 
 
@@ -48,7 +50,10 @@ def pieces(cuts: np.ndarray, num_bytes: int) -> list[np.ndarray]:
 
 
 def blocks(spans: Spans, num_elements: int) -> list[Spans]:
-    """Cut the spans of every member into blocks of at most this many elements each."""
+    """Cut all members' (start, stop) ranges into blocks, so that a collective can work on one block at a time.
+
+    A block has, for each member, the ranges of its next `num_elements` elements at most.
+    """
     runs_by_member = [pieces(np.array(member, np.int64).reshape(-1, 2), num_elements) for member in spans]
     return [
         [run[number].tolist() if number < len(run) else [] for run in runs_by_member]

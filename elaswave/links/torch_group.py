@@ -173,6 +173,10 @@ class TorchGroup(NoMemoryAccess):
         is_all_to_all: bool = False,
         partners: Sequence[int] = (),
     ) -> None:
+        """Begin to form a process group of `kind` among the members of `group`, in a thread; `state` tells the outcome.
+
+        `host` is the address at which gloo listens.
+        """
         self.mesh = group.mesh
         self.rank = group.rank
         self.size = group.size
@@ -234,7 +238,10 @@ class TorchGroup(NoMemoryAccess):
             self._abort()
 
     def _connect(self) -> list[int]:
-        """Try each kind of operation once, on a stream of its own: they never end if a member is lost."""
+        """Connect the members by trying each kind of operation once; return the test's sums, which must equal `size`.
+
+        The operations run on a stream of their own, as they never end if a member is lost.
+        """
         with nullcontext() if self.device == CPU else torch.Stream(self.device):
             addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
             sums = addends.new_empty(self.size)
@@ -253,7 +260,7 @@ class TorchGroup(NoMemoryAccess):
             return shifted.cpu().amin(0).tolist()
 
     def new_entries(self) -> dict[str, str]:
-        """Return the new entries of this member's store, to be sent as JSON to the others.
+        """Return the new entries of this member's rendezvous store, to be sent as JSON to the others' `add_entries`.
 
         The others need the first entries to connect, and would wait for the next step to hear of late ones. With NCCL
         only the first member makes entries.
@@ -267,12 +274,17 @@ class TorchGroup(NoMemoryAccess):
         return {key: base64.b64encode(self._store.get(key)).decode() for key in new_keys}
 
     def add_entries(self, entries: Mapping[str, str]) -> None:
+        """Put another member's `new_entries` into this member's rendezvous store, from which torch connects to it."""
         for key, value in entries.items():
             if key not in self._known_keys:
                 self._known_keys.add(key)
                 self._store.set(key, base64.b64decode(value))  # pyrefly: ignore [bad-argument-type]
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Sum `x` over the members, and put this member's `spans` in `out`; see `Group.reduce_scatter`.
+
+        Torch needs equal parts, so other spans are copied into padded blocks.
+        """
         if self._needs_no_blocks(x, out, spans):
             self._run(partial(self._live_backend._reduce_scatter_base, out, x))
             return
@@ -309,6 +321,10 @@ class TorchGroup(NoMemoryAccess):
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Collect every member's part `x` in its `spans` of `out`; see `Group.all_gather`.
+
+        Torch needs equal parts, so other spans are copied through padded blocks.
+        """
         if self._needs_no_blocks(out, x, spans):
             self._run(partial(self._live_backend._allgather_base, out, x))
             return
@@ -375,6 +391,7 @@ class TorchGroup(NoMemoryAccess):
             launch().wait()
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
+        """Wait until `done()`, up to an operation's timeout; the main thread also serves the links meanwhile."""
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
             # torch doesn't report which member is missing; the links detect a lost one

@@ -14,6 +14,7 @@ FULL_MESH_MAX = 16  # so many members all have links to each other
 
 
 def is_large(num_members: int) -> bool:
+    """Return whether a group has too many members for a link between every two, so that it prefers the tree."""
     return num_members > FULL_MESH_MAX
 
 
@@ -36,6 +37,7 @@ class TreePosition(NamedTuple):
 
 @lru_cache(maxsize=32)
 def position_of(rank: int, size: int) -> TreePosition:
+    """Return a member's parent and its children's subtrees, in the tree of a group of `size` members."""
     parent = None
     ranks = range(size)
     while ranks.start != rank:
@@ -90,6 +92,7 @@ def branches_of(own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] =
 
 
 def _subtrees(ranks: range) -> tuple[range, ...]:
+    """Split the ranks below a subtree's root, its first rank, into up to `CHILDREN_MAX` nearly equal ranges."""
     below = ranks[1:]
     bounds = [len(below) * number // CHILDREN_MAX for number in range(CHILDREN_MAX + 1)]
     return tuple(below[start:stop] for start, stop in pairwise(bounds) if start < stop)
