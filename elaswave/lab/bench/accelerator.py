@@ -90,6 +90,11 @@ class Checks:
     """Runs the parts of the bench and collects their findings in `result`. A failed part doesn't stop the others."""
 
     def __init__(self, folder: Path, workers: int) -> None:
+        """Find the machine's accelerators, and choose the number of workers and the collective backend for them.
+
+        Jobs run in `folder`. With several devices, `workers` is capped at their number; a single device is shared by
+        all workers. Raises ConfigError if there is no accelerator.
+        """
         self._folder = folder
         self._deadline = Deadline(ALL_S)
         output = self._part("devices")  # this process must not use any itself
@@ -177,6 +182,10 @@ class Checks:
         return json.loads(self._run(["-m", MODULE, *words]).splitlines()[-1])
 
     def _run(self, words: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
+        """Run `python WORDS...` with these extra environment variables, and return its standard output.
+
+        Raises BenchError if the process fails, or exceeds its own timeout or the bench's.
+        """
         variables = {**os.environ, **environment}
         timeout_s = min(PART_S, self._deadline.left_s())
         try:
@@ -217,7 +226,11 @@ class Checks:
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
 
     def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
-        """Check that each worker has a GPU of its own at the end, and that no other process has memory there."""
+        """Check that each worker has a GPU of its own at the end, and that no other process has memory there.
+
+        `used` has what each worker printed: its GPU's serial, or "-" if unknown, and the number of processes on that
+        GPU.
+        """
         if self._shares or "-" in dict(used):
             return
         self._tell(f"{kind}: each worker has its own GPU, also a replacement", len(dict(used)) == workers)
@@ -225,7 +238,10 @@ class Checks:
             self._tell(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
     def _strained_job(self, kind: str) -> None:
-        """Train a job under the `STRAINS` of its kind, and check that it goes on and has the bits of one worker."""
+        """Train a job in which a worker is killed inside backward or sleeps long, as `STRAINS` lists for this kind.
+
+        Check that the job goes on, loses no other worker, and is bitwise equal to one worker's run.
+        """
         alone = self._reference(kind)
         strained, _ = self._train(kind, self._workers, (), self._by)
         for strain in STRAINS[kind]:
@@ -242,6 +258,7 @@ class Checks:
             self._tell(f"{kind}: NCCL waits for it", has_waited, _errors(strained))
 
     def _sharded_example(self) -> None:
+        """Run examples/sharded.py with a worker killed halfway, and check it bitwise against one worker's run."""
         if not EXAMPLE.exists():
             self.result.notes.append("left out: examples/sharded.py, as this is no checkout of the repository")
             return
@@ -256,6 +273,7 @@ class Checks:
             self._tell("examples/sharded.py: NCCL was in use then", was_used, _errors(hurt))
 
     def _beside_fsdp(self) -> None:
+        """Time a sharded model's step under plain FSDP2 and under ElasWave, and record the times and their ratios."""
         workers = 1 if self._shares else self._workers
         if self._shares:
             self.result.notes.append("fsdp: timed with one worker, which exchanges nothing, as there is one device")
@@ -267,6 +285,10 @@ class Checks:
             self.result.ratios[f"sharded, {numerics} / plain FSDP2, step"] = spread(step_ms / plain_ms)
 
     def _sharded_step_ms(self, contender: str, workers: int) -> float:
+        """Run a job of a sharded model, and return its slowest worker's step time in milliseconds.
+
+        `contender` is `setup.PLAIN` for plain FSDP2, or else the numerics of an ElasWave job.
+        """
         script = ["-m", MODULE, "fsdp", contender, self._size]
         if contender == setup.PLAIN:
             launcher = [*TORCHRUN, "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
@@ -292,6 +314,10 @@ class Checks:
         return self._references[kind]
 
     def _train(self, kind: str, workers: int, kills: Sequence[int], by: Collectives) -> tuple[History, str]:
+        """Run a job of `accelerator_parts`, and return its history and its output.
+
+        Rank 1 is killed in each of the steps `kills`. `by` is the collective backend.
+        """
         script = ["-m", MODULE, "job", kind, str(workers), by, self._size]
         of_all_ranks = {"ELASWAVE_WORKERS": str(self._workers)} if kind in TRAINERS else {}
         return self._launch(kind, workers, script, kills, **of_all_ranks)
@@ -299,7 +325,10 @@ class Checks:
     def _launch(
         self, name: str, workers: int, script: Sequence[str], kills: Sequence[int] = (), **variables: str
     ) -> tuple[History, str]:
-        """Run a job in a folder of its own; returns its history and its output."""
+        """Run a script under torchrun in a folder of its own, and return the job's history and its output.
+
+        Rank 1 is killed in each of the steps `kills`. `variables` are added to the environment.
+        """
         folder = self._folder / f"{name}-{workers}"
         folder.mkdir()
         if kills:

@@ -46,7 +46,7 @@ def _train_step(model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Ten
 
 
 def _plain_steps(*, small: bool) -> Iterator[bool]:
-    """Train with plain FSDP2, and yield at the beginning of each step whether the step is typical."""
+    """Train with plain FSDP2, and yield at the beginning of each step whether it may be timed, after the warm-up."""
     device = devices.choose(devices.AUTO, int(os.environ["LOCAL_RANK"]))
     torch.accelerator.set_device_index(device.index)
     dist.init_process_group("nccl" if device.type == "cuda" else f"{device.type}:gloo")
@@ -57,7 +57,10 @@ def _plain_steps(*, small: bool) -> Iterator[bool]:
 
 
 def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
-    """Train in an ElasWave job, and yield at the beginning of each step whether the step is typical."""
+    """Train in an ElasWave job, and yield at the beginning of each step whether the step may be timed.
+
+    Steps before the process group has formed are not typical, nor are those that compute a batch twice.
+    """
     workers = int(os.environ["WORLD_SIZE"])
     with ew.join(ew.load_config(None, [f"--training.numerics={numerics}", "--run.progress=false"])) as job:
         model, optimizer, x = _sharded_model(job.device, small=small)

@@ -131,6 +131,7 @@ def attention(device: torch.device, *, small: bool) -> dict[str, float]:
 
 
 def _trained(device: torch.device, *, small: bool) -> list[bytes]:
+    """Train a new model for three steps with plain torch, and return its parameters' bytes, to compare two runs."""
     steps = _plain(config_for(small=small, steps=2), device)
     for _ in range(2):
         next(steps)
@@ -253,6 +254,7 @@ def _waits(device: torch.device) -> Iterator[Callable[[], float | None]]:
 
 
 def _plain(config: Config, device: torch.device) -> Iterator[Any]:
+    """Train with torch alone, as the baseline for step times, and yield the model after each step."""
     workload = Workload(config, device)
     optimizer = workload.optimizer(workload.model)
     for number in range(1, config.training.steps + 2):
@@ -269,6 +271,7 @@ def _joined(config: Config, train: Callable[[Config, Job], Iterator[Any]]) -> It
 
 
 def _loop(config: Config, job: Job) -> Iterator[Any]:
+    """Train with a script's own loop in an ElasWave job, and yield each step's loss."""
     workload = Workload(config, job.device)
     optimizer = workload.optimizer(workload.model)
     job.keep(workload.model, optimizer)
@@ -283,6 +286,7 @@ def _loop(config: Config, job: Job) -> Iterator[Any]:
 
 
 def _layers(config: Config, job: Job) -> Iterator[Any]:
+    """Train with the layer engine of an ElasWave job, and yield after each attempt at a step."""
     model = job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
     optimizer = job.shard(optimizer_maker(config.optimizer), model)
     for attempt in job.attempts():
@@ -430,6 +434,7 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
 
 
 def _is_slow(device: torch.device) -> bool:
+    """Return whether the device is too slow for the full sizes, as an emulated one is, by timing a matrix product."""
     matrix = torch.ones(1024, 1024, device=device)
     return seconds(lambda: matrix @ matrix) > SLOW_S
 
@@ -439,6 +444,7 @@ def _print(**output: Any) -> None:
 
 
 def main() -> None:
+    """Run the part that the command line names, and print its findings for `accelerator` to read."""
     match sys.argv[1:]:
         case ["job", kind, workers, collectives, size]:
             job(kind, int(workers), collectives, small=size == SMALL)

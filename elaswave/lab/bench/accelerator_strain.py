@@ -34,7 +34,10 @@ folder."""
 
 
 def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
-    """Train under these strains, and yield the job after each step. The strains change no bit of the result."""
+    """Train a small model while the `strains`, faults named in `STRAINS`, happen one after the other.
+
+    Yields the job after each step. The strains change no bit of the result.
+    """
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
     loader = DataLoader(TensorDataset(torch.randn(64, WIDTH)), 4)
@@ -49,7 +52,10 @@ def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small
 
 
 def _due(job: Job, strains: Iterable[str], workers: int) -> str:
-    """Return the next strain, or "" unless all workers compute and a process group carried their last step."""
+    """Return the next fault of `strains` that has not happened yet, or "" if none is to happen in this step.
+
+    A fault is due only when all workers compute and a process group carried their last step.
+    """
     if this_worker.is_replaying or len(loop_of(job).workers.ids) < workers:
         return ""
     if job.member.carrier.used is Collectives.LINKS:
@@ -58,6 +64,11 @@ def _due(job: Job, strains: Iterable[str], workers: int) -> str:
 
 
 def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, small: bool) -> None:
+    """Compute this worker's batches of a step, and make rank 1 die or sleep inside backward as `strain` says.
+
+    Before a kill, all workers fill their stream with launches, and for `KILL_WHEN_FULL` their memory, too. An empty
+    `strain` means a healthy step.
+    """
     ballast = _ballast(job, small=small) if strain == KILL_WHEN_FULL else None
     is_victim = bool(strain) and loop_of(job).workers.group.rank == 1
     launches_per_layer = LAUNCHES // LAYERS if strain in (KILL, KILL_WHEN_FULL) else 0

@@ -31,6 +31,10 @@ def measure() -> dict[str, float]:
 
 
 def _take_part(secret: bytes, process: Rank) -> list[float]:
+    """Connect one forked rank to the others over TCP, and return an agreement's median CPU seconds for each subtree.
+
+    The subtrees have the sizes in `SUBTREES`.
+    """
     meshes.BUSY_S = 0.0  # polling would count as work
     worker_id = f"{process.rank:012x}"
     mesh = meshes.Mesh(

@@ -66,6 +66,8 @@ SETTINGS: Mapping[str, Fields | Binarised] = {
 
 
 def train(stream: Stream, setting: Fields | Binarised, seeds: Sequence[int], epochs: int = EPOCHS) -> list[Run]:
+    """Train a net of binary weights on the stream's tasks for each seed, and return each seed's accuracies."""
+
     def make(tasks: list[Task]) -> Learner:
         widths = (tasks[0].train_x.shape[2], *HIDDEN, stream.classes)
         if isinstance(setting, Binarised):
@@ -93,6 +95,7 @@ class FieldNets:
         self._optimizer = FieldAdam(self._fields, lr=setting.lr, **options)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
+        """Take one training step, with each layer's outputs sampled from the distribution of its binary weights."""
         self._step += 1
         beta = beta_at(self._step, self._anneal_steps)
         for layer, field in enumerate(self._fields):
@@ -170,7 +173,10 @@ def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
 
 
 def _drawn(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
-    """Draw a (lanes, in, out) parameter for each layer. Each lane's values are a function of its seed."""
+    """Draw each layer's initial values for one net per seed, as a (seeds, in, out) parameter.
+
+    Each net's values are a function of its seed. `draw` is such as `torch.randn`.
+    """
     generators = [torch.Generator().manual_seed(seed) for seed in seeds]
     return [
         nn.Parameter(torch.stack([draw(shape, generator=generator) for generator in generators]))
@@ -224,7 +230,11 @@ class Scale:
 def run(
     seed: int, scale: Scale, cells: Iterable[tuple[float, float]] = tuple(THEORY)
 ) -> dict[tuple[float, float], dict[str, list[float]]]:
-    """Learn from two teachers in every cell, (similarity, alpha); returns the signs' errors on both afterwards."""
+    """Train binary perceptrons on one teacher and then a second; return their errors on both, beside the theory's.
+
+    Each of the `cells` is (overlap of the two teachers, patterns per weight of the second task), and is a key of the
+    result. Errors are those of the fields' signs, one for each run.
+    """
     generator = torch.Generator().manual_seed(seed)
     teacher = _signs((scale.runs, scale.width), generator)
     start = torch.randn((scale.runs, scale.width), generator=generator)
@@ -282,7 +292,11 @@ def part_on_teachers(seed: int, scale: Scale) -> Experiment:
 
 
 def _learn(field: Tensor, prior: Tensor, x: Tensor, y: Tensor, gamma: float, steps: int) -> Tensor:
-    """Return the fields after training on these patterns, with `gamma` times the divergence from `prior` as penalty."""
+    """Train binary perceptrons on the patterns `x` with labels `y`, and return their new fields.
+
+    A field is the real number whose sign is a weight. The penalty is `gamma` times the divergence from the fields
+    `prior`.
+    """
     field = field.clone().requires_grad_()
     optimizer = torch.optim.AdamW([field], lr=LR, weight_decay=WEIGHT_DECAY if gamma else 0.0)
     for _ in range(steps):

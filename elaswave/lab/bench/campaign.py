@@ -130,6 +130,7 @@ def reference_config(case: Case) -> Config:
 
 
 def _values(model: str, precision: Precision, steps: int) -> dict[str, dict[str, Any]]:
+    """Return the settings, by section, that a run with faults shares with its reference run on one worker."""
     return {
         "model": {"layers": 2, "width": 32, "heads": 2, "sequence_length": 16, **MODELS[model].get("model", {})},
         "data": dict(MODELS[model].get("data", {})),
@@ -213,6 +214,7 @@ def run_case(
 
 
 def _replicas(history: History, epoch: int, grid: JobShape) -> int:
+    """Return how many whole pipelines the members of the view `epoch` could make up; at least 1."""
     view = history.view_at(epoch)
     return max(1, (len(view.members) if view is not None else grid.workers) // grid.stages)
 
@@ -226,6 +228,7 @@ def differences(history: History, reference: History) -> set[int]:
 
 
 def loss_deviation(history: History, reference: History) -> float:
+    """Return the mean absolute difference between a run's losses and the reference run's at the same steps."""
     wanted = {commit.step: commit.loss for commit in reference.commits}
     pairs = [(commit.loss, wanted.get(commit.step)) for commit in history.commits]
     return fmean([abs(loss - other) for loss, other in pairs if loss is not None and other is not None] or [0.0])

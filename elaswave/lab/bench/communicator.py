@@ -48,7 +48,10 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    """Measure what was asked for; call it before this process has threads."""
+    """Run the chosen parts of the comparison with gloo, and return their figures, ratios and targets.
+
+    Call it before this process has threads, as it forks.
+    """
     for size in arguments.ranks:
         if size not in GRIDS:
             raise ConfigError("--ranks", size, f"use some of {', '.join(map(str, GRIDS))}")
@@ -193,6 +196,10 @@ def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[st
 
 
 def _call(group: Any, operation: str, whole: torch.Tensor, part: torch.Tensor, rank: int) -> Call:
+    """Return a function that runs `operation` once in the group, for timing.
+
+    `whole` is the full tensor and `part` one rank's share. P2P is a ping-pong of ranks 0 and 1; the others do nothing.
+    """
     if operation == "P2P":
         turns = {0: (group.send, group.recv), 1: (group.recv, group.send)}.get(rank, ())
         return lambda: [turn(whole, 1 - rank) for turn in turns]
@@ -231,13 +238,17 @@ def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
 
 
 def _rank(environment: Mapping[str, str], me: Rank) -> dict[str, float]:
+    """Play one forked rank of `measure_freed`: a blocked survivor, or, as the last rank, the victim's killer."""
     os.environ.update(environment)
     torch.set_num_threads(1)
     return _survivor(me) if me.rank < SURVIVORS else _killer(me)
 
 
 class Worker:
+    """A minimal member of a job, without an engine, whose blocked operations are interrupted when a member fails."""
+
     def __init__(self) -> None:
+        """Join the job at the local node, and connect to the other members of the first view."""
         deadline = Deadline(FREED_TIMEOUT_S)
         self.client = client = NodeClient.connect(deadline=deadline)
         secret = job_secret(RUN_ID)
@@ -253,6 +264,7 @@ class Worker:
             self.mesh.interrupt(view.epoch)
 
     def enter(self, view: View) -> None:
+        """Edit the mesh to the view's members, and run one all-reduce to show that they can communicate."""
         self.applied = view
         addresses = {member.worker_id: member.address for member in view.members}
         self.mesh.edit(view.epoch, addresses, {"world": GroupSpec(view.worker_ids())})
@@ -302,6 +314,7 @@ def _killer(me: Rank) -> dict[str, float]:
 
 
 def _victim(link: Connection) -> None:
+    """Be the worker that is killed: fill `VICTIM_BYTES` of memory, join the job, report that on `link`, and wait."""
     memory: Any = bytearray(VICTIM_BYTES)
     memory[:: os.sysconf("SC_PAGE_SIZE")] = bytes(len(memory[:: os.sysconf("SC_PAGE_SIZE")]))
     worker = Worker()

@@ -27,6 +27,7 @@ class Conductor:
     """
 
     def __init__(self, job: MiniJob, schedule: FaultSchedule) -> None:
+        """Prepare to drive a job that has not started yet, with the schedule's starts, leaves and holds all pending."""
         self._job = job
         self._num_standbys = schedule.standbys
         self._ready_standbys = set[int]()  # pids, also of those that have a rank by now
@@ -65,6 +66,7 @@ class Conductor:
             self._do_what_is_due()
 
     def _observe(self, events: Iterable[Mapping[str, Any]]) -> None:
+        """Update the last step, the workers' ranks, the ready standbys and the fault counts from the job's events."""
         for event in events:
             kind = event.get("kind")
             if kind == Kind.STEP_COMMITTED:
@@ -107,7 +109,10 @@ class Conductor:
             self._free_local_ranks[self._ranks[pid]] = local_rank
 
     def _do_what_is_due(self) -> None:
-        """Refill the standbys, carry out the starts and leaves that are due, and release holds once all have joined."""
+        """Refill the standbys, carry out the starts and leaves that are due, and release holds once all have joined.
+
+        A hold is a scheduled pause of the workers, so that the members are known when the next fault strikes.
+        """
         view = self._job.service.view
         if len(self._job.standbys) < self._num_standbys and not (view and view.finished):
             self._job.add_standby()

@@ -77,6 +77,12 @@ def run(arguments: argparse.Namespace) -> Result:
 def _result(
     arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured, findings: wrong_results.Findings
 ) -> Result:
+    """Build the bench's result, with counts of faults and mismatches in all and by grid, and the targets.
+
+    `played` has the runs with faults, `others` the loss deviations of other systems, and `findings` the measurements
+    with faulty processors.
+    """
+
     def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
         counts = {name: [run.tally[name] for run in runs] for name in COUNTS}
         return {**counts, "mismatches": [run.mismatches for run in runs]}

@@ -34,6 +34,7 @@ class ElasWaveJob(LoggedJob):
         self._spares = 0
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
+        """Start the job on one torchrun, or on two if the coming fault `blow` kills a whole node."""
         half = self._workers // 2
         self._nodes = 2 if blow in jobs.OF_NODES else 1
         counts = [half, self._workers - half] if self._nodes > 1 else [self._workers]
@@ -48,6 +49,10 @@ class ElasWaveJob(LoggedJob):
         self._launch(processes, f"torchrun-{number}", workers, self._rendezvous, variables)
 
     def _observe(self, event: RawEvent) -> None:
+        """Count standbys that become ready, and record commits, marking steps with extra checks as not typical.
+
+        A rank's first commit in a new view counts as begun at its end, so that it can be the first step after a fault.
+        """
         self._spares += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
             is_same = self._epochs.get(event["rank"]) == event["epoch"]
@@ -61,6 +66,7 @@ class ElasWaveJob(LoggedJob):
         return self._spares >= self._nodes * self._config.elasticity.spares
 
     def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
+        """Inject the fault, after writing it to the run's events, so that the run's report knows when it struck."""
         recorder = Recorder((JsonlSink(self.folder, node_id="bench"),))
         step = max(commit.step for commit in self.commits()) + 1
         for slot, pid in pids.items():
@@ -104,11 +110,13 @@ class RestartJob(LoggedJob):
     returns = (*jobs.RETURNS, FaultKind.HANG)
 
     def __init__(self, config: Config, workers: int, every_steps: int, word: str = "restart") -> None:
+        """Describe a job that saves every `every_steps` steps; DeepSpeed's interval is `SAVED_EVERY` times that."""
         super().__init__(config, workers, word)
         self._rendezvous = list[str]()
         self._worker_options["every_steps"] = SAVED_EVERY * every_steps if word == "deepspeed" else every_steps
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
+        """Start the job with the nodes, rendezvous and collective timeout that the coming fault `blow` calls for."""
         self._follow(processes.folder)
         self._worker_options["timeout_ms"] = 1000 * (HANG_S if blow is FaultKind.HANG else COLLECTIVE_S)
         nodes = 2 if blow in jobs.OF_NODES else 1
@@ -138,6 +146,10 @@ class RestartJob(LoggedJob):
         return processes.end(f"torchrun-{int(blow is FaultKind.NODE)}")
 
     def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
+        """Return the fault's cost once every restarted worker has committed a step that is new; until then None.
+
+        For a join, the cost is the longest pause that the new worker has caused.
+        """
         commits = self.commits()
         if struck.blow is FaultKind.JOIN:
             return jobs.joined(commits, struck.t, self._workers)
@@ -158,6 +170,7 @@ class UneditedJob(RestartJob):
     module = "script"
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
+        """Write a script that runs the plain DDP program, and start it under torchrun with ElasWave's rendezvous."""
         (processes.folder / "script.py").write_text(
             "import runpy\nfrom torch.nn.parallel import DistributedDataParallel\n"
             f"runpy.run_module({train.__name__!r}, run_name='__main__', alter_sys=True)\n"
@@ -216,6 +229,11 @@ class TorchftJob(LoggedJob):
     WAIT_MS_PER_MILLION = 20  # parameters
 
     def __init__(self, config: Config, workers: int, *, timeout_ms: int, heartbeat_ms: int, tick_ms: int) -> None:
+        """Describe a job with torchft's timing.
+
+        A replica counts as dead after `timeout_ms`, and sends a heartbeat every `heartbeat_ms`. The lighthouse checks
+        for a quorum every `tick_ms`.
+        """
         super().__init__(config, workers, "torchft")
         group_ms = max(timeout_ms, self.WAIT_MS_PER_MILLION * sizes.parameters(config) / 1e6)
         self._worker_options = {"timeout_ms": group_ms, "heartbeat_ms": heartbeat_ms, "world": workers}
@@ -224,6 +242,7 @@ class TorchftJob(LoggedJob):
         self._lighthouse["join_timeout_ms"] = self.JOIN_TIMEOUT_MS
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
+        """Start torchft's lighthouse, wait for its address, and start a replica group for each worker."""
         self._follow(processes.folder)
         address = processes.folder / "lighthouse"
         words = ["lighthouse", str(address), json.dumps(self._lighthouse)]
@@ -239,6 +258,10 @@ class TorchftJob(LoggedJob):
         self._launch(processes, f"replica-{slot}", 1, ["--nnodes=1", port], variables)
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+        """SIGKILL the torchruns of the slots in `pids`, and return the wall seconds just before.
+
+        A fault of the coordinator kills the lighthouse, too.
+        """
         leaders = ["lighthouse.process"] if blow is FaultKind.COORDINATOR else []
         return processes.end(*leaders, *(f"replica-{slot}" for slot in pids))
 

@@ -49,7 +49,17 @@ def judged(
     champion: str = perceptrons.CLASSP_FREE,
     **config: Any,
 ) -> tuple[Experiment, dict[str, float]]:
-    """Score all contenders' runs on one stream; return the experiment, and the champion's lead over each in points."""
+    """Score all contenders' runs on one stream of tasks, and compare each with the `champion`, seed by seed.
+
+    Args:
+        about: a sentence that describes the experiment on the result's page.
+        settings: each contender's settings, as a dataclass.
+        runs: each contender's runs, with the seeds in the same order.
+        config: further values to record in the experiment's config.
+
+    Returns:
+        The experiment, and the champion's lead in accuracy over each contender, in percentage points.
+    """
     as_dicts = {of: asdict(setting) for of, setting in settings.items()}
     intervals = {}
     part = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
@@ -77,6 +87,7 @@ PAGE_WIDTH = 180  # characters in a line
 
 
 def render(parts: Mapping[str, Experiment]) -> str:
+    """Return an HTML page with each experiment's accuracies and figures."""
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH)
     for name, part in parts.items():
         console.rule(Text(name.capitalize()))
@@ -146,6 +157,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Run the chosen experiments, in parallel if there are several cores, and write the page if one is asked for."""
     asked = [name for word in arguments.parts for name in (GEM_PARTS if word == GEM else [word])]
     _check(asked, arguments)
     chosen = [name for name in PARTS if name in asked]
@@ -183,6 +195,7 @@ def _beside_one_another(
 
 
 def _result(arguments: argparse.Namespace, done: Mapping[str, Experiment]) -> Result:
+    """Merge the finished experiments into one result of the bench."""
     parts = {name: done[name] for name in PARTS if name in done}
     contenders: dict[str, Metrics] = {}
     for part in parts.values():
@@ -207,6 +220,7 @@ def _result(arguments: argparse.Namespace, done: Mapping[str, Experiment]) -> Re
 
 
 def _begin(parent: int) -> None:
+    """Set up a process of the pool, so that it ignores Ctrl-C and ends with the process `parent`."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all; the parent ends its children
     die_with_parent(parent)
 
@@ -255,6 +269,7 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 
 
 def _part(name: str, arguments: argparse.Namespace) -> Experiment:
+    """Run the experiment of this name, with the seeds and options of the command line."""
     # these import this module
     from elaswave.lab.bench import binary_nets, facts, gem_protocol, language, styles
 
@@ -279,6 +294,7 @@ PARTS: Mapping[str, Make] = {name: partial(_part, name) for name in (*tasks.STRE
 
 
 def _check(asked: Sequence[str], arguments: argparse.Namespace) -> None:
+    """Raise ConfigError before any training if a part is unknown, or if a package or an output folder is missing."""
     for name in asked:
         if name not in PARTS:
             raise ConfigError("--parts", name, f"use some of {'; '.join([*PARTS, GEM])}")

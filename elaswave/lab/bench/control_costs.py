@@ -35,7 +35,10 @@ def duration_s(ranks: int) -> float:
 
 
 def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[str, float]]:
-    """Put one job of light workers through the cases, one after the other, and return the figures of each case."""
+    """Put a job of `ranks` simulated workers through each case, such as a dead node; return the coordinator's costs.
+
+    The job is one of `light_nodes`, and the cases follow one another in it.
+    """
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
     command = [sys.executable, "-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
     timeout_s = 2 * light_nodes.TIMEOUT_S * len(cases)
@@ -47,6 +50,7 @@ def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[s
 
 
 def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
+    """Yield two targets for each job size: no healthy worker or coordinator is replaced, and a dead node is cheap."""
     for ranks in sizes:
         if contender_name(Case.START, ranks) not in measured:  # the bench was stopped before
             continue

@@ -32,11 +32,14 @@ class Behaviour(StrEnum):
 
 
 def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int], full: int) -> float:
-    """Return the mean |loss - loss of the healthy job| over the steps after the first change of replicas.
+    """Return how far the losses move from a healthy job's if a job handles its failures with this `behaviour`.
 
-    The config must be float32.
+    That is the mean absolute difference over the steps after the first change in the number of replicas.
 
-    `replicas`: of the wounded job at each step, from 1 on without a gap. `full`: those of the unharmed job.
+    Args:
+        config: the training, which must be float32.
+        replicas: the number of replicas of the job with failures at each step, from 1 on without a gap.
+        full: the number of replicas of the healthy job.
     """
     counts = [min(full, replicas[step]) for step in sorted(replicas)]
     changed = next(at for at, count in enumerate(counts) if count != full)
@@ -94,6 +97,7 @@ class Emulation(Workload):
         return losses
 
     def _part_of_loss(self, step: int, micro_batch: int, streams: MaskSource) -> torch.Tensor:
+        """Return one micro-batch's share of a step's mean loss, with dropout masks drawn from `streams`."""
         set_streams(self.model, streams)
         return self.loss(self.model, step, micro_batch) / self.config.micro_batches
 

@@ -106,11 +106,13 @@ def measure(steps: int) -> Result:
 
 
 def _gaps(losses: Sequence[float], unharmed: Sequence[float]) -> dict[str, float]:
+    """Return the mean and largest deviation from the `unharmed` losses since the failure, and the mean loss."""
     gaps = [abs(loss - other) for loss, other in zip(losses, unharmed, strict=True)][FAILED_STEP - 1 :]
     return {"loss_deviation": fmean(gaps), "largest_deviation": max(gaps), "mean_loss": fmean(losses)}
 
 
 def _job_losses(starter: Starter, folder: Path, steps: int, workers: int, faults: str) -> list[float]:
+    """Fine-tune in a real job with the scenario `faults` (TOML; empty for none), and return each step's loss."""
     options = {"config": f"[training]\nsteps = {steps}\n", "faults": faults, "replace": False, "suspicion_s": 10.0}
     with MiniJob(starter, folder, workers=workers, module=__name__, **options) as job:
         history = job.wait(TIMEOUT_S + steps * STEP_TIMEOUT_S)
@@ -145,6 +147,7 @@ def _rank_keyed_losses(ranks_by_step: Sequence[int]) -> list[float]:
 
 
 def _train(config: Config) -> None:
+    """Fine-tune the adapters as one worker of the job that `_job_losses` starts."""
     with join(config) as job:
         model, optimizer = _adapted_model()
         job.keep(model, optimizer)

@@ -106,6 +106,7 @@ def draw_facts(seed: int, count: int, *, for_tuning: bool) -> list[tuple[str, st
 
 
 def make_lesson(tokenizer: Any, facts: Sequence[tuple[str, str]]) -> Lesson:
+    """Tokenize (prompt, answer) pairs into one left-padded batch, with each answer's first token as the target."""
     prompts = tokenizer([prompt for prompt, _ in facts], padding=True, padding_side="left", return_tensors="pt")
     mask = prompts["attention_mask"]
     positions = (mask.cumsum(1) - 1).clamp(min=0)
@@ -169,7 +170,11 @@ def remember(model: nn.Module, texts: Tensor) -> Memory:
 
 
 def learn(model: Any, memory: Memory, lesson: Lesson, setting: Setting, steps_max: int) -> dict[str, float]:
-    """Train the model in place, on all facts in each step and without dropout, until it knows them."""
+    """Train the model in place until it knows the lesson's facts, or for `steps_max` steps; return accuracy and steps.
+
+    Each step has all facts and no dropout. `memory` has the weights' importances, by which EWC and CLASSP protect what
+    the model knew before.
+    """
     from peft import LoraConfig, inject_adapter_in_model
 
     from elaswave.lab.continual.lora import ElasticAdapters
@@ -251,6 +256,7 @@ def run(
 
 
 def part(seeds: Sequence[int], scale: Scale) -> Experiment:
+    """Run the experiment with invented facts for each seed, and return it as a part of the `continual` bench."""
     runs = run(seeds, scale)
     return Experiment(
         bench="facts",
@@ -271,6 +277,7 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
 
 
 def targets(runs: Sequence[Run]) -> list[Target]:
+    """Return the targets that all contenders learn all facts, and that EWC forgets no more than plain LoRA."""
     growth = "perplexity_growth_percent"
     accuracy = min(figures["new_accuracy"] for of in runs for figures in of.values())
     excess = max(of[EWC_LORA][growth] - of[LORA][growth] for of in runs)

@@ -39,6 +39,7 @@ class Child(ForkProcess):
 
 
 def _run(parent: int, body: Callable[..., object], *arguments: object) -> None:
+    """Run `body` in a new fork, which ends with the process `parent` and leaves Ctrl-C to that process."""
     bootstrap.die_with_parent(parent)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a terminal sends it to all; the parent ends its children
@@ -66,6 +67,7 @@ class Rank:
         return self._meet(None)[0]
 
     def _meet(self, value: Any) -> tuple[float, list[Any]]:
+        """Send `value` to the parent, and sleep until the common start that it sets; return that and all values."""
         self._link.send(("met", value))
         start, values = self._link.recv()
         while (left := start - time.monotonic()) > 0:
@@ -73,7 +75,7 @@ class Rank:
         return start, values
 
     def run(self, body: Callable[["Rank"], Any]) -> None:
-        """Tell the parent the result, or why there is none, and stay until it ends all ranks."""
+        """Run `body` as this rank, send its result or traceback to the parent, and wait until that ends all ranks."""
         try:
             self._link.send(("done", body(self)))
         except BaseException:

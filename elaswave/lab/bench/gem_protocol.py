@@ -151,6 +151,8 @@ def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) 
 
 
 def train(stream: list[Task], method: Method, seed: int) -> Run:
+    """Train one method with a single pass over each task of the stream, and return its accuracies."""
+
     def make(tasks: list[Task]) -> Learner:
         return learner(method, seed, len(tasks))
 
@@ -158,6 +160,7 @@ def train(stream: list[Task], method: Method, seed: int) -> Run:
 
 
 def learner(method: Method, seed: int, tasks: int) -> Learner:
+    """Build the learner that the type of `method` stands for, for a stream of `tasks` tasks."""
     match method:
         case Setting():
             return perceptrons.Perceptrons(method, initial(seed), STEPS_PER_TASK)
@@ -189,7 +192,10 @@ def state_multiple(method: Method, tasks: int) -> float:
 
 
 def initial(seed: int) -> dict[str, nn.Parameter]:
-    """Return the initial weights of one lane as in GEM's repository: Glorot's uniform ones, and biases of zero."""
+    """Return one perceptron's initial weights as in GEM's repository: Glorot's uniform ones, and biases of zero.
+
+    Each tensor has a first dimension of size 1, as learners expect one for seeds.
+    """
     generator = torch.Generator().manual_seed(seed)
     weights = {}
     for layer, (inner, outer) in enumerate(pairwise(WIDTHS)):

@@ -122,11 +122,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _front_ends(arguments: argparse.Namespace) -> Sequence[str]:
+    """Return the front ends whose resume and replacement are timed; none unless the part "length" is chosen."""
     installed = [name for name, front_end in FRONT_ENDS.items() if importlib.util.find_spec(front_end.library)]
     return (arguments.front_ends or installed) if "length" in arguments.parts else ()
 
 
 def _light_ranks(arguments: argparse.Namespace) -> Sequence[int]:
+    """Return the sizes of the jobs with simulated workers; none unless the part "control" is chosen."""
     return arguments.ranks if "control" in arguments.parts else ()
 
 
@@ -142,6 +144,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Measure the chosen parts in each repetition, and return how their costs grow with size, length and ranks."""
     runs: list[dict[str, Mapping[str, float]]] = []
     figures: dict[str, Mapping[str, float]] = {}  # of the present repetition
     PROGRESS.so_far = lambda: _result(arguments, runs or [figures])
@@ -167,6 +170,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[str, float]]]) -> Result:
+    """Build the result from each repetition's figures, with targets for large over small, and late over early."""
     measured = gathered(runs)
     ratios = {
         f"{name}, {metric}": spread(more / max(usual, 1e-9) for more, usual in zip(larger[metric], values, strict=True))
@@ -192,6 +196,7 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
 
 
 def _measure_workers(sizes: Sequence[int], folder: Path) -> Iterator[tuple[str, Mapping[str, float]]]:
+    """Run a job of real workers for each kind and size, and yield its name with its messages and bytes per step."""
     with closing(Starter(*worker_costs.IMPORTS)) as starter:
         for kind, size in product(worker_costs.KINDS, sizes):
             PROGRESS.tell(name := worker_costs.contender_name(kind, size))

@@ -53,7 +53,10 @@ class InjectedFault:
 
 
 def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
-    """Return the slots that a fault hits. Single victims change with each repetition; slot 0 is never hit alone."""
+    """Return the slots (worker numbers) that a fault of the kind `blow` hits.
+
+    Single victims change with each repetition; slot 0 is never hit alone.
+    """
     half = workers // 2
     first = 1 + repetition % (workers - 1)
     hurt: Mapping[FaultKind, Sequence[int]] = {
@@ -113,19 +116,25 @@ def healthy_step_s(commits: Sequence[LoggedCommit], until: float, slots: Sequenc
 def next_commits(commits: Iterable[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
     """Return each survivor's first commit of an attempt that began after the kill; None while one is missing.
 
+    `killed` is the time of the kill, and `slots` has the survivors.
+
     An older attempt does not count: it may still be completed by a reduction that was over before the kill.
     """
     return _first((commit for commit in commits if commit.begun > killed), slots)
 
 
 def new_steps(commits: Sequence[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
-    """Return each slot's first commit of a step that nobody committed before the restart; None while one is missing."""
+    """Return each slot's first commit of a step that nobody committed before the restart; None while one is missing.
+
+    `killed` is the time of the fault. Steps that are repeated since the checkpoint don't count as a recovery.
+    """
     old = {commit.pid for commit in commits if commit.t <= killed}
     last = max((commit.step for commit in commits if commit.pid in old), default=0)
     return _first((commit for commit in commits if commit.pid not in old and commit.step > last), slots)
 
 
 def _first(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[LoggedCommit] | None:
+    """Return the first commit of each of the `slots`, in order of time; None if some slot has none."""
     by_slot: dict[int, LoggedCommit] = {}
     for commit in commits:
         if commit.slot in slots:
@@ -136,6 +145,7 @@ def _first(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[Logged
 def first_commit_of_replacement(
     commits: Iterable[LoggedCommit], killed: float, slot: int, pid: int
 ) -> LoggedCommit | None:
+    """Return the slot's first commit after the time `killed` by another process than the victim `pid`, if any."""
     return next((c for c in commits if c.slot == slot and c.pid != pid and c.t > killed), None)
 
 
@@ -147,9 +157,14 @@ def outcome(
     back_t: float | None,
     since_t: float | None = None,
 ) -> RecoveryCost:
-    """Compute the cost of a fault from the commits, of which `recovered` is the slowest survivor's first after it.
+    """Compute what a fault has cost, from the job's commits before and after it. Times are wall seconds.
 
-    `since_t` is when the fault began to cost time, if that was not at `struck_t`.
+    Args:
+        struck_t: when the fault was injected.
+        survivors: the slots whose earlier steps tell how long a healthy step takes.
+        recovered: the slowest survivor's first commit after the fault.
+        back_t: when the last replacement or new worker first committed; None if none has.
+        since_t: when the fault began to cost time, if that was not at `struck_t`.
     """
     healthy_s = healthy_step_s(commits, struck_t, survivors)
     since_t = struck_t if since_t is None else since_t
@@ -157,6 +172,7 @@ def outcome(
     last = next((commit for commit in reversed(of_slot) if commit.t <= since_t), None)
 
     def delay_s(t: float | None) -> float | None:
+        """Return how much later the commit at time `t` came than it would have with healthy steps only."""
         if last is None or t is None:
             return None
         step = max(commit.step for commit in commits if commit.t == t)
@@ -176,7 +192,10 @@ def outcome(
 
 
 def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> RecoveryCost | None:
-    """Return the cost of a worker's join, or None until it has arrived. The new worker has the last slot."""
+    """Return the cost of a worker's join, which is the longest pause of a member; None until it has arrived.
+
+    The new worker was started at `started_t`. It has the last slot, after the job's `workers` earlier ones.
+    """
     members = range(workers)
     came_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
     if not {*members} <= {commit.slot for commit in commits if commit.t > came_t}:
@@ -289,6 +308,7 @@ class Processes(ExitStack):
         return result
 
     def _clear(self) -> None:
+        """Kill all started processes and any watched worker that outlives them, and remove the folder."""
         self.end(*self._started)
         deadline = Deadline(STOP_TIMEOUT_S)
         for fd in self._watched.values():  # they die with their agents; a worker that did not ask for that is killed
@@ -345,12 +365,16 @@ class LoggedJob:
         return self
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
+        """Start the job's processes, laid out so that a fault of the kind `blow` can be injected later."""
         raise NotImplementedError
 
     def _launch(
         self, processes: Processes, name: str, workers: int, rendezvous: Sequence[str], variables: Mapping[str, str]
     ) -> None:
-        """Start a torchrun with so many workers of this job."""
+        """Start a torchrun under this `name` with so many workers of this job.
+
+        `rendezvous` has torchrun's options for meeting other nodes, and `variables` are added to the environment.
+        """
         (module, *words), program_variables = train.program(
             self._word, self._config, processes.folder, **self._worker_options
         )
@@ -360,6 +384,7 @@ class LoggedJob:
         )
 
     def _follow(self, folder: Path) -> None:
+        """Set the run folder whose events `commits` reads."""
         self.folder = folder
         self._follower = Follower(folder)
 
@@ -398,6 +423,7 @@ class LoggedJob:
         return self._commits
 
     def _observe(self, event: RawEvent) -> None:
+        """Record a worker's event of a committed step. Subclasses whose jobs write other events filter those out."""
         t = event["t"]
         commit = LoggedCommit(slot=event["rank"], pid=event["pid"], step=event["step"], begun=t - event["step_s"], t=t)
         self._commits.append(commit)

@@ -95,6 +95,7 @@ class Sources:
 
 
 def part(seeds: Sequence[int], scale: Scale) -> Experiment:
+    """Run the experiment with two token sources for each seed, and return it as a part of the `continual` bench."""
     runs = [run(seed, scale) for seed in seeds]
     return Experiment(
         bench="language",
@@ -106,6 +107,8 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
 
 
 def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
+    """Return the targets that EWC-LoRA keeps its perplexity on the old source low, and still learns the new one."""
+
     def over(other: str) -> float:
         return max(of["EWC-LoRA"]["old_perplexity"] / of[other]["old_perplexity"] for of in runs)
 
@@ -158,6 +161,7 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
 
 
 def _model(scale: Scale) -> nn.Module:
+    """Build a small GPT with freshly drawn weights, and with logits for the sources' tokens only."""
     size = {"width": scale.width, "layers": scale.layers, "heads": scale.heads, "sequence_length": LENGTH}
     layers = [spec.build() for spec in GPT(Model(vocabulary=ROWS, dropout=0.0, **size)).layers()]
     layers[-1].logits = nn.Linear(scale.width, VOCABULARY)  # tokens that no source has would only be in the way
@@ -178,6 +182,10 @@ def _train(
     *,
     falling: bool = False,
 ) -> None:
+    """Train the model's unfrozen weights with AdamW on batches from `source`, adding `regularizer()` to the loss.
+
+    With `falling`, the learning rate warms up and then falls linearly to zero.
+    """
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr)
     for step in range(steps):
@@ -194,6 +202,7 @@ def _train(
 
 
 def _loss(logits: Tensor, tokens: Tensor, weights: Tensor) -> Tensor:
+    """Return the mean cross entropy of the next tokens, each weighted by `weights`, where 0 means no target."""
     each = functional.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten(), reduction="none")
     chosen = weights[:, 1:].flatten()
     return (each * chosen).sum() / chosen.sum()
@@ -201,6 +210,7 @@ def _loss(logits: Tensor, tokens: Tensor, weights: Tensor) -> Tensor:
 
 @torch.no_grad()
 def _judge(model: nn.Module, tests: tuple[Batch, Batch]) -> dict[str, float]:
+    """Return the model's perplexity on the old source's test batch, and its accuracy on the new source's."""
     old, new = tests
     answers = model(new[0][:, :-1])[:, -1].argmax(1)
     return {

@@ -105,6 +105,7 @@ class LightNode(NodeService):
             self._post_to_thread(lambda core, now, local_rank=local_rank: self._join(core, now, local_rank))
 
     def _join(self, core: NodeCore, now: float, local_rank: int) -> None:
+        """Feed the node the hello and join messages of one simulated worker, which has no process to inspect."""
         worker_id = self._local_ids[local_rank]
         hello = msg.WorkerHello(version=msg.VERSION, worker_id=worker_id, local_rank=local_rank, spare=False)
         core.workers.is_stopped = lambda pid: False
@@ -114,6 +115,10 @@ class LightNode(NodeService):
         core.workers.on_message(now, worker_id, msg.Join(address=address, versions=FACTS, resumes=True))
 
     def _wait_for_events(self, core: NodeCore) -> None:
+        """Play the simulated workers once per heartbeat, wait for events as a real node does, and publish the figures.
+
+        The figures go to this node's row of the memory that it shares with the bench.
+        """
         now = self.clock.monotonic()
         if now >= self._beat_at:
             self._beat_at = now + self.timeouts.heartbeat_s
@@ -147,6 +152,7 @@ class LightNode(NodeService):
                 core.workers.on_message(now, worker_id, message)
 
     def _carry_out_action(self, action: Action) -> None:
+        """Carry out a node's action, except kills, and count expelled workers and messages to other nodes."""
         match action:
             case Kill():
                 return  # a light worker has no process
@@ -164,6 +170,10 @@ class LightJob:
     """
 
     def __init__(self, ranks: int, per_node: int, lease_s: float, folder: Path) -> None:
+        """Prepare a job of `ranks` simulated workers, `per_node` on each node, without starting any node.
+
+        `lease_s` is how long a node may be silent before it is suspected, and `folder` is the run folder.
+        """
         self._per_node = per_node
         self._nodes = ranks // per_node
         self._timeouts = LeaseOnly(suspicion_s=lease_s)
@@ -199,6 +209,7 @@ class LightJob:
         return {name: sum(self._board.column(cell)) for name, cell in cells.items()}
 
     def _has_view(self) -> bool:
+        """Return whether every live node sees the expected number of members, or else some worker was expelled."""
         members = self._board.column(Cell.MEMBERS)
         return any(self._board.column(Cell.EXPELLED)) or all(members[node] == self._members for node in self._pids)
 
@@ -210,6 +221,7 @@ class LightJob:
             time.sleep(POLL_S)
 
     def _cause(self, case: Case) -> None:
+        """Make a case happen: start the nodes, keep all waiting for rank 0, kill a worker or a node, or do nothing."""
         match case:
             case Case.START:
                 self._start()
@@ -227,6 +239,7 @@ class LightJob:
                 pass
 
     def _lose(self, first_rank: int, count: int) -> None:
+        """Tell all nodes that `count` ranks from `first_rank` on have died, for their simulated workers to report."""
         self._members -= count
         self._tell_all(Cell.DEAD_STOP, 0)
         self._tell_all(Cell.DEAD_START, first_rank)
@@ -237,6 +250,7 @@ class LightJob:
             self._board.row(node)[cell] = value
 
     def _start(self) -> None:
+        """Fork all nodes, waiting for each of those that may coordinate before the next one starts."""
         first = self._board.row(0)
         for node in range(self._nodes):
             self._pids[node] = os.fork() or self._be_node(node)

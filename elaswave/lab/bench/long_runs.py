@@ -40,7 +40,10 @@ def contender_name(front_end: str, step: int) -> str:
 
 
 def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
-    """Train with and without this package, for the checkpoints of these steps."""
+    """Train a front end's script with and without ElasWave, to write the checkpoints that `measure` resumes from.
+
+    There is a checkpoint for each of the `steps`, in `folder`.
+    """
     scripts = FRONT_ENDS[front_end]
     folder.mkdir(parents=True)
     for name, text in (("elastic", scripts.elastic), ("plain", scripts.plain)):
@@ -101,7 +104,7 @@ def _plain(folder: Path) -> list[str]:
 
 @contextmanager
 def _started(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[tuple[Processes, Path]]:
-    """Start a job, and yield its processes and the file of its stamps.
+    """Start a job, and yield its processes and the file in which its workers note each finished step (a `Stamp`).
 
     torchrun's workers don't end with their agent, so they are watched.
     """
@@ -126,10 +129,13 @@ def _parse(lines: Sequence[str]) -> list[Stamp]:
 
 
 def _first(stamps: Path, known_pids: frozenset[int] | set[int] = frozenset()) -> Stamp | None:
+    """Return the first record of a finished step by a worker that is not in `known_pids`, or None so far."""
     return next((stamp for stamp in _read(stamps) if stamp.pid not in known_pids), None)
 
 
 def _has_reached(stamps: Path, step: int) -> Callable[[], bool | None]:
+    """Return a poll for `Processes.wait` that gives True once the file `stamps` shows `step` as done, else None."""
+
     def has_reached() -> bool | None:
         with stamps.open("rb") as file:
             with suppress(OSError):  # it is shorter

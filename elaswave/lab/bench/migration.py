@@ -95,7 +95,10 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    """Measure what was asked for; call it before this process has threads."""
+    """Time the moves of a layer at each model width, check the results bitwise, and return the stalls and targets.
+
+    Call it before this process has threads, as it forks.
+    """
     data_parallel = arguments.workers // STAGES
     result = Result(
         bench="migration",
@@ -142,7 +145,10 @@ def prepare_arguments(arguments: argparse.Namespace) -> None:
 
 
 def compare(ranks: Sequence[Any]) -> None:
-    """Raise BenchError if some worker's state differs from that of the last item, a single worker without a move."""
+    """Raise BenchError if moving layers has changed some worker's state.
+
+    `ranks` is the result of `measure`, whose last item has the digests of a single worker without a move.
+    """
     truth = ranks[-1]["digests"]
     for number, rank in enumerate(ranks):
         wrong = [step for step, digest in rank["digests"].items() if truth[step] != digest]
@@ -151,9 +157,9 @@ def compare(ranks: Sequence[Any]) -> None:
 
 
 def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
-    """Return by metric one value per move, from each worker's moves, which go there and back in turns.
+    """Return the stall, the step times and the received MiB of each move of a layer, by metric.
 
-    The slowest worker counts.
+    `workers` has each worker's records of its moves, which go there and back in turns. The slowest worker counts.
     """
 
     def of(key: str) -> np.ndarray:
@@ -189,6 +195,7 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
 
 
 def ratios_of(measured: Measured) -> dict[str, Spread]:
+    """Return each contender's stall, added step time and moved state, relative to blocking, contiguous migration."""
     ratios = {}
     for name in (name for name in CONTENDERS if name != BASELINE):
         bytes_too = ("state_received_mib",) if name.startswith(ZeroLayout.INTERLEAVED) else ()
@@ -199,6 +206,10 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
 
 
 def targets_of(ratios: dict[str, Spread], data_parallel: int) -> list[Target]:
+    """Return the targets that interleaved shards move fewer bytes, and in the background save most of the stall.
+
+    `data_parallel` is the number of workers in a stage.
+    """
     stall, moved = (ratios.get(f"{BEST} / {BASELINE}, {metric}") for metric in ("stall_ms", "state_received_mib"))
     saved = None if stall is None else 1 - stall.median
     return [
@@ -253,6 +264,7 @@ def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
 
 class _Training:
     def __init__(self, config: Config, layers: int, width: int, layer_s: float) -> None:
+        """Join the job as one worker, with a model whose layers each take at least `layer_s` seconds in forward."""
         self.first_forward: dict[int, float] = {}
         self.job = connect_job(config, probe=self._reached)
         self.engine = layers_of(self.job)
@@ -262,6 +274,7 @@ class _Training:
         self.digests: dict[int, str] = {}
 
     def _reached(self, step: int, point: str, _: object) -> None:
+        """Note when each step's first forward begins. The job calls this probe at every point of a step."""
         if point == StepPart.FORWARD:
             self.first_forward.setdefault(step, time.monotonic())
 
@@ -275,11 +288,16 @@ class _Training:
         return committed
 
     def there_and_back(self) -> list[Move]:
+        """Move one layer to the second stage and back again, and return the records of both moves."""
         outward = self._move(self.step(), shifted=True)
         return [outward, self._move(outward["committed"][-1], shifted=False)]
 
     def _move(self, before: float, *, shifted: bool) -> Move:
-        """Move a layer by changing the layers' costs, train a few steps, and return times and bytes received."""
+        """Move a layer by changing the layers' costs, train a few steps, and return times and bytes received.
+
+        `before` is the time of the last commit. With `shifted` the second stage gains a layer; without, it gives that
+        back.
+        """
         engine = self.engine
         stage = self.model.stage
         number = self.job.step + 1
@@ -304,6 +322,7 @@ class _Training:
 
 
 def _unharmed(arguments: argparse.Namespace, width: int, steps: int) -> Any:
+    """Train on one worker without moving a layer, and return the digests that the measured jobs must match."""
     training = _Training(config_of(arguments, ZeroLayout.CONTIGUOUS), arguments.layers, width, 0.0)
     while training.job.step < steps:
         training.step()

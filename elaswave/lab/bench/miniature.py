@@ -47,6 +47,7 @@ class Starter:
     """
 
     def __init__(self, *modules: str, **variables: str) -> None:
+        """Start the fork server, which imports `modules` ahead. `variables` are added to every worker's environment."""
         of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
         trainer = StartedScript(
@@ -98,6 +99,7 @@ class MiniJob:
         script: Sequence[str] = (),  # and its arguments, which every worker runs instead
         variables: Mapping[str, str] | None = None,  # of the workers
     ) -> None:
+        """Write the job's config and fault scenario to `folder`, and create its first node; `start` starts the job."""
         self._starter = starter
         self.folder = folder
         self._replace = replace
@@ -126,6 +128,7 @@ class MiniJob:
         self._mailboxes: dict[int, Mailbox] = {}  # of each worker that has not ended, by pid
 
     def _make_node(self, seed: tuple[str, int], workers: int) -> NodeService:
+        """Create a node service, not yet started, for `workers` workers; it finds the job at the address `seed`."""
         self._num_nodes += 1
         times = {"suspicion_s": self._suspicion_s, "grace_s": 0.05, "wait_for_workers_s": 30, "start_timeout_s": 60}
         recorder = Recorder((JsonlSink(self.folder, node_id=f"mini{self._num_nodes}"),))
@@ -134,6 +137,7 @@ class MiniJob:
         return _node(self.folder.name, workers, timeouts, recorder, seed=seed, min_nodes=least, folder=self.folder)
 
     def start(self) -> None:
+        """Start the first node with its workers, and a further node for each of the `guests`."""
         self._starter.wait_for_imports()  # the node's patience is for workers that start in milliseconds
         self.service.start()
         for local_rank in range(self._workers - self._guests):
@@ -260,6 +264,7 @@ class MiniJob:
         return read_history(self.folder)
 
     def show_stacks(self) -> None:
+        """Make all running workers print their stacks to the log, to explain a job that hangs."""
         for pid in self.running:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGUSR1)
@@ -332,6 +337,7 @@ def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Iterator[dict[s
 
 
 def _serve(link: Connection, run_id: str, workers: int, timeouts: Timeouts) -> None:
+    """Run the node of `local_node` until this fork is killed, and send its workers' environment through `link`."""
     os.environ[VARIABLE] = secret = secrets.token_hex(16)
     service = _node(run_id, workers, timeouts, Recorder())
     service.start()

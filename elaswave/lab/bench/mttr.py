@@ -117,6 +117,7 @@ class Row:
         return f"{self.contender}, {self.case}, repetition {self.repetition}"
 
     def cells(self) -> list[str]:
+        """Return this fault's cells in the report's table, in the order of `HEADER`, without the link to its events."""
         start = [self.contender, str(self.blow), str(self.workers), str(self.repetition)]
         outcome = self.outcome
         if outcome is None:
@@ -227,7 +228,10 @@ def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dic
 
 
 def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
-    """Extrapolate every part along the straight line that fits the measured sizes best; none shrinks below the last."""
+    """Estimate the seconds of each recovery phase and repair for `workers` workers, from the measured job sizes.
+
+    Each follows the straight line that fits best, but never falls below its value at the largest measured size.
+    """
     return {
         name: max(last, float(np.polyval(np.polyfit([*measured], [of[name] for of in measured.values()], 1), workers)))
         for name, last in measured[max(measured)].items()
@@ -278,6 +282,10 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Inject every chosen fault into every contender, write the report to a folder, and return the result.
+
+    Raises BenchError if no contender has recovered at all.
+    """
     _check_installed(arguments.contenders)
     config = arguments.workload
     folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
@@ -295,6 +303,10 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], grown: Growth, folder: Path) -> Result:
+    """Build the bench's result: each contender's recovery costs by case, their ratios to ours, and the targets.
+
+    `grown` has the phases by number of workers, if measured, and `folder` is where the report lies.
+    """
     failed = [row for row in rows if row.outcome is None]
     result = Result(
         bench="mttr",
@@ -335,11 +347,13 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
 
 
 def _ratios(above: Sequence[Row], below: Sequence[Row], metric: str) -> list[float]:
+    """Return a metric's ratios between two contenders' rows, by repetition; none if their numbers of rows differ."""
     sides = [[getattr(row.outcome, metric, None) for row in side] for side in (above, below)]
     return paired_ratios(*sides) if len(above) == len(below) else []
 
 
 def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iterator[Target]:
+    """Yield the targets for large models: each of our engines loses at most a set share of tuned torchft's time."""
     rival = figures(contenders.get(TORCHFT_TUNED, ())).get("lost_s")
     for name, rows in contenders.items():
         metrics = figures(rows)
@@ -349,6 +363,7 @@ def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iter
 
 
 def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
+    """Write the report to `folder` as Markdown and HTML, and the rows as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
     text = report(rows, grown, machine())
     (folder / "mttr.md").write_text(text)
@@ -361,7 +376,10 @@ def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
 def _rounds(
     config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, millions: float, folder: Path
 ) -> Iterator[Row]:
-    """Inject the fault into every contender in every repetition, in rotating order, and yield a row for each."""
+    """Inject the fault into every contender in every repetition, in rotating order, and yield a row for each.
+
+    `millions` is the model's size in parameters, or 0 for the config's own model. Events are kept below `folder`.
+    """
     names = arguments.contenders
     case = case_name(blow, workers, millions)
     config = sizes.sized(config, millions, workers, arguments.batches) if millions else config
@@ -392,9 +410,14 @@ def _rounds(
 
 
 def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> RecoveryCost:
-    """Start the job, inject the fault in the middle of a step, and wait for the recovery; else raises BenchError."""
+    """Start the job, inject a fault of the kind `blow` in the middle of a step, and return the recovery's cost.
+
+    `repetition` chooses the victim and the instant. The job's events are copied to the folder `raw`. Raises BenchError
+    if the job doesn't recover.
+    """
 
     def under_way() -> dict[int, int] | None:
+        """Return each slot's pid once all workers have warmed up and the job is ready for a fault; else None."""
         commits = job.commits()
         counts = [sum(commit.slot == slot for commit in commits) for slot in range(workers)]
         ready = min(counts) >= job.warm_steps and job.ready()
@@ -481,6 +504,7 @@ def figures(rows: Sequence[Row]) -> Metrics:
 
 
 def targets_of(result: Result, workers: int) -> Iterator[Target]:
+    """Yield the targets for a kill among `workers` workers: limits on our times, and how much slower rivals must be."""
     several = f", {case_name(FaultKind.KILL, workers)}"
     suffix = several if any(name.endswith(several) for name in result.contenders) else ""
     cost_s, back_s = (0.1, 0.2) if workers <= 4 else (0.3, 0.5)

@@ -128,6 +128,10 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Estimate the GPU step time of each setup by recording and playback, and return it beside the plain step's.
+
+    Options replace that by a measurement of an agreement, or by a comparison with published figures.
+    """
     if arguments.measure_agreement:
         in_use = {"level_ms": 1e3 * LEVEL_S, "per_worker_us": 1e6 * PER_WORKER_S}
         figures = {"measured": agreement.measure(), "in playback and simulator": in_use}
@@ -148,6 +152,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
+    """Return the setups to play when no model is named. Raises ConfigError for a degree of parallelism without one."""
     for name in DEGREES:
         if getattr(arguments, name) != 1:
             raise ConfigError(_option(name), getattr(arguments, name), "needs --model")
@@ -157,6 +162,7 @@ def _standard_setups(arguments: argparse.Namespace) -> list[Setup]:
 
 
 def _setup_of(arguments: argparse.Namespace) -> Setup:
+    """Return the one setup that the command line describes. Raises ConfigError or BenchError if it can't be played."""
     if arguments.trainer and find_spec("transformers") is None:
         raise BenchError("--trainer needs transformers: pip install '.[transformers]'")
     counts = {name: getattr(arguments, name) for name in ("per_node", "batches", "batch_size", "sequence_length")}
@@ -180,6 +186,7 @@ def _setup_of(arguments: argparse.Namespace) -> Setup:
 
 
 def _check_layout(setup: Setup) -> None:
+    """Raise ConfigError or BenchError if the tensor, context or expert parallelism doesn't fit the model or loop."""
     shape = SHAPES[setup.model]
     if setup.is_model_parallel and (setup.has_trainer or not setup.is_sharded):
         raise BenchError(
@@ -290,12 +297,14 @@ def _figures_of(step: Played) -> dict[str, float]:
 
 
 def _largest_additions(step: Played, plain: Played) -> str:
+    """Return a text that names the operations which add most time to `step` beyond the `plain` one, with their ms."""
     added_s = {name: took_s - plain.seconds_by_name.get(name, 0.0) for name, took_s in step.seconds_by_name.items()}
     largest = sorted(added_s, key=added_s.__getitem__, reverse=True)[:NAMED_MAX]
     return ", ".join(f"{name} {1e3 * added_s[name]:.0f} ms" for name in largest)
 
 
 def _compare_with_published(result: Result) -> None:
+    """Check the playback itself: add plain FSDP2's played tokens per second to `result`, beside torchtitan's."""
     result.config = {name: [asdict(setup), asdict(speeds)] for name, (setup, speeds, _) in PUBLISHED.items()}
     for name, (setup, speeds, published) in PUBLISHED.items():
         PROGRESS.tell(f"recording {name}")

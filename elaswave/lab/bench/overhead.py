@@ -112,6 +112,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _named(contender: str) -> str:
+    """Return a contender's name from the command line, with the older prefix `FORMERLY` replaced by `TUNED`."""
     return contender.replace(FORMERLY, TUNED, 1) if contender.startswith(FORMERLY) else contender
 
 
@@ -122,6 +123,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Time the healthy steps of the chosen contenders in turns, and return their times, memory and targets."""
     base = workload(arguments.config)
     if base.micro_batches % arguments.workers:
         why = f"must divide the {base.micro_batches} micro-batches of a step evenly"
@@ -185,7 +187,10 @@ def workload(path: str | None) -> Config:
 
 
 def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Contender:
-    """Build the named contender for `take_turns`. Raises ConfigError if the config cannot be trained in this way."""
+    """Build the named contender for `take_turns`. Raises ConfigError if the config cannot be trained in this way.
+
+    The name selects the trainer and the changes to the `base` config. `in_parts` also measures each part of a step.
+    """
     plain = name.removeprefix(TUNED)
     model = _model_of(name)
     is_ours = name.startswith((EXACT, FAST))
@@ -198,6 +203,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
     config = from_mapping(values)
 
     def start(worker: int) -> TurnTaker:
+        """Set up the process of worker number `worker`, and return its trainer, which has taken its first step."""
         if in_parts:
             METER.begin()
         if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
@@ -224,6 +230,7 @@ class _Watched:
     """A wrapper that runs a worker's first step, and adds peak memory, first loss and part costs to its figures."""
 
     def __init__(self, trainer: TurnTaker, idle_bytes: int) -> None:
+        """Run the trainer's first step, and keep its loss. `idle_bytes` is the memory before the model, not counted."""
         trainer.steps(1)
         self._trainer = trainer
         self._idle_bytes = idle_bytes
@@ -245,11 +252,16 @@ class _Watched:
 
 
 def _model_of(name: str) -> str:
+    """Return the model of `LOOPS` that a contender's name ends with, or "" if it trains the config's model."""
     model = name.rpartition(", ")[2]
     return model if model in LOOPS else ""
 
 
 def ratios_of(measured: Measured) -> dict[str, Spread]:
+    """Return the step time, CPU time and peak memory of each of our contenders, relative to each of its rivals.
+
+    Memory is also compared with the rival's plus what our snapshots or exact sums take.
+    """
     ratios: dict[str, Spread] = {}
     pairs = [(ours, rival) for kind, rivals in RIVALS.items() for rival in rivals for ours in OURS[kind]]
     for ours, rival in ((ours, rival) for ours, rival in pairs if {ours, rival} <= measured.keys()):

@@ -26,6 +26,7 @@ class Device:
         self.straggler_slowdown = 1.0
 
     def sleep_until_done(self, began_s: float, work_s: float) -> None:
+        """Sleep until work that began at `began_s` (monotonic) has taken `work_s` seconds, times the slowdowns."""
         left_s = began_s + work_s * self.clock_slowdown * self.straggler_slowdown - time.monotonic()
         if left_s > 0:
             time.sleep(left_s)
@@ -80,6 +81,7 @@ class PacedLayer(nn.Module):
         self._backward = backward
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
+        """Compute the layer, and sleep so that this pass, and later the backward pass, takes its set time."""
         clock = _Clock(self._layer_s)
         # a backward pass doesn't get to an input without a gradient, so the first layer sleeps at its output
         at_output = clock.begin if x.requires_grad else partial(clock.sleep, self._backward)
@@ -127,7 +129,7 @@ class _Clock:
         self._began_s = time.monotonic()
 
     def end(self, times: int) -> None:
-        """Sleep until the pass has taken so many times what a forward takes."""
+        """Sleep until `times` times a forward's duration has passed since `begin`."""
         DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
 
     def sleep(self, times: int) -> None:
@@ -177,6 +179,7 @@ class OnDevice(Blocks):
     """
 
     def __init__(self, config: Model, *, backward: int = 2) -> None:
+        """Set up the paced layers, whose backward pass takes `backward` times a forward, and handle `HALF_SPEED`."""
         super().__init__(config.layers, WIDTH, DEVICE_LAYER_S)
         self._make = partial(PacedLinear, WIDTH, DEVICE_LAYER_S, backward)
         signal.signal(HALF_SPEED, lambda number, frame: setattr(DEVICE, "straggler_slowdown", 2.0))

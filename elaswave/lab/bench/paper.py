@@ -51,6 +51,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def _part_duration_s(part: str) -> float:
+    """Return the seconds that a part's bench expects to take with the part's options."""
     name, *words = shlex.split(PARTS[part])
     bench = importlib.import_module(f"{__package__}.{name}")
     parser = argparse.ArgumentParser()
@@ -62,6 +63,7 @@ def _part_duration_s(part: str) -> float:
 
 
 def _parts(arguments: argparse.Namespace) -> list[str]:
+    """Return the parts to measure: those named, or else all for which the folder has no complete result."""
     if arguments.parts is not None:
         return arguments.parts
     return [part for part in PARTS if arguments.folder is None or not _is_complete(arguments.folder / f"{part}.json")]
@@ -72,6 +74,7 @@ def _is_complete(path: Path) -> bool:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Run each part's bench, then write the table and the page of claims from all results in the folder."""
     parts = _parts(arguments)
     folder = arguments.folder or Path(f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-paper")
     folder.mkdir(parents=True, exist_ok=True)
@@ -113,6 +116,7 @@ def measure(part: str, folder: Path) -> None:
 
 
 def _read(path: Path) -> Stored:
+    """Load a result that a bench has printed with `--json`. Raises ConfigError if the file has none."""
     try:
         values = json.loads(path.read_text().strip().rpartition("\n")[2])
         return Stored(
@@ -134,6 +138,10 @@ def _read(path: Path) -> Stored:
 
 
 def _write(folder: Path, failures: list[str], *, prints_table: bool) -> Result:
+    """Write the table and the page of claims from the results in `folder`, and return all their targets.
+
+    `failures` has the messages of parts that failed, which become notes.
+    """
     results = [_read(path) for path in sorted(folder.glob("*.json"), key=lambda path: path.stat().st_mtime)]
     claims = paper_claims.claims(results)
     table = paper_claims.as_markdown(claims)

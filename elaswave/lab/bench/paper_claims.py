@@ -54,6 +54,7 @@ def kills_by_size(result: Result) -> Iterator[tuple[float, str]]:
 
 
 def _time_lost(result: Result) -> str:
+    """Return the table's text for the time that a kill costs each contender, at the largest measured model."""
     measured: dict[float, list[str]] = {}
     for millions, case in kills_by_size(result):
         for name, word in RECOVERIES.items():
@@ -63,6 +64,7 @@ def _time_lost(result: Result) -> str:
 
 
 def _over(rival: str, case: object) -> Callable[[Result], str]:
+    """Return a function that formats our throughput in `case` as a multiple of the rival's, from a result."""
     return lambda result: f"{result.ratios[f'{OURS} / {rival}, {case}'].median:.2f}x"
 
 
@@ -72,6 +74,7 @@ def _dvfs(result: Result) -> str:
 
 
 def _communicator(result: Result) -> str:
+    """Return the table's text for the time of a repair, and its speed-up over a full and a partial rebuild."""
     ranks = f"{max(result.config['ranks'])} ranks"
     edit_s = result.contenders[repair.EDIT][f"recovered_ms, {ranks}"].median / 1e3
     full, partial = (result.ratios[f"{name} / {repair.EDIT}, {ranks}"] for name in (repair.FULL, repair.BEST_PARTIAL))
@@ -79,17 +82,20 @@ def _communicator(result: Result) -> str:
 
 
 def _migration(result: Result) -> str:
+    """Return the table's text for how much of the stall the best migration saves, at the last measured width."""
     name = f"{migration.BEST} / {migration.BASELINE}, stall_ms"
     ratio = [ratio for label, ratio in result.ratios.items() if label.endswith(name)][-1]
     return f"{percent(1 - ratio.median)} less"
 
 
 def _deviation(result: Result) -> str:
+    """Return the table's text for the loss deviation after a failure: ours, and with generators keyed by rank."""
     ours, rival = (result.contenders[name]["loss_deviation"].median for name in (OURS, str(Behaviour.RANK_RNG)))
     return f"{result.config['model'].rpartition('/')[2]}, LoRA: {ours:.2g}; generators keyed by rank: {rival:.2g}"
 
 
 def _snapshots(result: Result) -> str:
+    """Return the table's text for the time that snapshots add to a step, at the largest measured model."""
     measured = {
         millions: metrics
         for millions in result.config["sizes"]

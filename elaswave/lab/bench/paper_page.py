@@ -21,6 +21,8 @@ NAMES_WIDTH = 230.0
 
 
 def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
+    """Return the HTML page with the table of claims, charts of the results, and each result's method and targets."""
+
     def charts(bench: str, draw: Callable[[Stored], Iterator[Markup]]) -> list[Markup]:
         ordered = sorted(results, key=lambda result: result.config.get("sizes", []))
         drawn = [part for result in ordered if result.bench == bench for part in draw(result)]
@@ -52,6 +54,7 @@ def _ours(claim: Claim) -> Markup:
 
 
 def _of_case(result: Stored, case: str) -> dict[str, Metrics]:
+    """Return the metrics of the contenders whose names end with `case`, by their names without that ending."""
     ending = f", {case}"
     return {name.removesuffix(ending): of for name, of in result.contenders.items() if name.endswith(ending)}
 
@@ -65,6 +68,7 @@ def _titled(title: str, bars: Sequence[Bar], label: Callable[[float], str]) -> l
 
 
 def _time_lost(result: Stored) -> Iterator[Markup]:
+    """Yield a bar chart for each model size, of the time that a kill costs each contender."""
     for _, case in kills_by_size(result):
         bars = []
         for name, metrics in _of_case(result, case).items():
@@ -75,6 +79,7 @@ def _time_lost(result: Stored) -> Iterator[Markup]:
 
 
 def _phases(result: Stored) -> Iterator[Markup]:
+    """Yield a bar chart for each model size, of each contender's recovery split into its phases."""
     for _, case in kills_by_size(result):
         bars = []
         for name, metrics in _of_case(result, case).items():
@@ -84,6 +89,7 @@ def _phases(result: Stored) -> Iterator[Markup]:
 
 
 def _throughput(result: Stored) -> Iterator[Markup]:
+    """Yield a bar chart for each grid and event, of each contender's throughput as a share of the best possible."""
     for grid in result.config.get("grids", ()):
         for case in (f"{grid}, {phase}" for phase in (jobs.FAILURE, jobs.SCALE_OUT, jobs.STRAGGLER)):
             shares = {name: metrics["share_of_bound"].median for name, metrics in _of_case(result, case).items()}
@@ -92,6 +98,7 @@ def _throughput(result: Stored) -> Iterator[Markup]:
 
 
 def _snapshots(result: Stored) -> Iterator[Markup]:
+    """Yield a bar chart of the time that snapshots add to a step, by model size."""
     bars = []
     for label in map(sizes.label, result.config.get("sizes", ())):
         if metrics := _of_case(result, label).get(snapshot.DEFAULT):
@@ -101,6 +108,7 @@ def _snapshots(result: Stored) -> Iterator[Markup]:
 
 
 def _details(result: Stored) -> Markup:
+    """Render a result's machine, notes and targets as a collapsible section under its command."""
     targets = [
         [
             target.name,

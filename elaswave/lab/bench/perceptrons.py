@@ -119,6 +119,7 @@ _TUNED: Mapping[str, Mapping[str, Sequence[float]]] = {
 
 
 def _known(at: int) -> dict[str, Setting]:
+    """Return each contender's tuned setting for the stream at index `at` of `STREAMS`."""
     chosen = {name: {key: values[at] for key, values in tuned.items()} for name, tuned in _TUNED.items()}
     return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in chosen.items()}
 
@@ -141,22 +142,23 @@ class Learner(Protocol):
     """A learner that trains one independent model per seed, side by side. Each of these is called a lane."""
 
     def learn(self, x: Tensor, y: Tensor) -> None:
-        """Take one training step on (lanes, batch, features) inputs and their (lanes, batch) classes."""
+        """Take one training step on (seeds, batch, features) inputs and their (seeds, batch) classes."""
         ...
 
     def end_task(self, task: Task) -> None: ...
 
     def logits(self, x: Tensor) -> Tensor:
-        """Return the (lanes, samples, classes) logits for evaluation of (lanes, samples, features) inputs."""
+        """Return the (seeds, samples, classes) logits for evaluation of (seeds, samples, features) inputs."""
         ...
 
 
 def follow(
     stream: Stream, seeds: Sequence[int], make: Callable[[list[Task]], Learner], *, batch: int, epochs: int
 ) -> list[Run]:
-    """Learn the tasks of a stream one after another; returns one run per seed, in their order.
+    """Train a learner on a stream's tasks one after another, and test it on all tasks after each.
 
-    `make` gets the tasks with a dimension of lanes in front. Samples that make no whole batch are left out of an epoch.
+    Returns one run per seed, in their order. `make` builds the learner from the tasks, whose tensors have one row (a
+    lane) per seed in front. Samples that make no whole batch are left out of an epoch.
     """
     by_seed = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
     tasks = [_stacked(at) for at in zip(*(by_seed[seed] for seed in seeds), strict=True)]
@@ -178,7 +180,7 @@ def follow(
 
 
 def _stacked(tasks: Sequence[Task]) -> Task:
-    """Stack the same task of all seeds into one of (lanes, samples, ...), cutting each to the shortest."""
+    """Stack the same task of all seeds into one of (seeds, samples, ...), cutting each to the shortest."""
     fields = {}
     for name in ("train_x", "train_y", "test_x", "test_y"):
         each = [getattr(task, name) for task in tasks]
@@ -187,6 +189,7 @@ def _stacked(tasks: Sequence[Task]) -> Task:
 
 
 def _batches(task: Task, orders: Sequence[np.random.Generator], batch: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield one epoch's full batches for all seeds at once, each seed's shuffled by its generator in `orders`."""
     lanes, samples = task.train_y.shape
     order = torch.from_numpy(np.stack([generator.permutation(samples) for generator in orders]))
     each = torch.arange(lanes)[:, None]
@@ -204,6 +207,8 @@ HIDDEN = 64
 
 
 def train(stream: Stream, setting: Setting, seeds: Sequence[int]) -> list[Run]:
+    """Train a perceptron with this setting on the stream's tasks for each seed, and return each seed's accuracies."""
+
     def make(tasks: list[Task]) -> Perceptrons:
         weights = initial(seeds, (tasks[0].train_x.shape[2], HIDDEN, stream.classes))
         return Perceptrons(setting, weights, stream.epochs * (tasks[0].train_x.shape[1] // BATCH))
@@ -226,6 +231,7 @@ class Perceptrons:
         self._optimizer.step()
 
     def end_task(self, task: Task) -> None:
+        """Anchor the weights with this task's importances if EWC is on, and reset a `forgetful` setting's optimizer."""
         if self._springs is not None:
             fisher = importance(self._weights, task.train_x, task.train_y, self._setting.fisher)
             self._springs.consolidate(fisher, self._weights)
@@ -237,7 +243,7 @@ class Perceptrons:
 
 
 def initial(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Parameter]:
-    """Return the initial weights by name, (lanes, ...). Each lane's are a function of its seed."""
+    """Return the initial weights of one perceptron per seed, by name, (seeds, ...). Each depends only on its seed."""
     layers: dict[str, list[Tensor]] = {}
     for seed in seeds:
         generator = torch.Generator().manual_seed(seed)
@@ -250,7 +256,7 @@ def initial(seeds: Sequence[int], widths: Sequence[int]) -> dict[str, nn.Paramet
 
 
 def logits(weights: Mapping[str, Tensor], x: Tensor) -> Tensor:
-    """Apply each lane's perceptron to (lanes, samples, features) inputs; return (lanes, samples, classes) logits."""
+    """Apply each seed's perceptron to (seeds, samples, features) inputs; return (seeds, samples, classes) logits."""
     depth = len(weights) // 2
     for layer in range(depth):
         x = torch.baddbmm(weights[f"bias_{layer}"], x, weights[f"weight_{layer}"])
@@ -260,7 +266,7 @@ def logits(weights: Mapping[str, Tensor], x: Tensor) -> Tensor:
 
 
 def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -> dict[str, Tensor]:
-    """Return the diagonal of the Fisher information by name, (lanes, ...): how much each weight matters.
+    """Return the diagonal of the Fisher information by name, (seeds, ...): how much each weight matters.
 
     `EXACT`: each sample's squared gradient for every class, weighted with the model's probabilities. `BATCH_MEAN`: a
     batch's squared mean gradient for true classes. Both are compared in https://arxiv.org/abs/2502.11756.
@@ -273,7 +279,7 @@ def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -
 
 
 def loss_of(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return each lane's mean cross entropy, summed over lanes."""
+    """Return the sum of the seeds' mean cross entropies, so that each seed's net gets the gradient of its own loss."""
     return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="sum") / targets.shape[1]
 
 

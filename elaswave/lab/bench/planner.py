@@ -51,6 +51,7 @@ class PlannerCase:
         return alive
 
     def profile(self) -> Profile:
+        """Return a model whose layers have slightly different costs, and whose first and last layers share a weight."""
         costs = np.random.default_rng(SEED + 1).uniform(1 - COST_SPREAD, 1 + COST_SPREAD, self.layers)
         users = (*((layer,) for layer in range(self.layers)), (0, self.layers - 1))
         return Profile(costs=tuple(costs.tolist()), unit_elements=(1,) * len(users), users=users)
@@ -74,6 +75,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Measure how evenly each grid's plan shares the work, and time the planner's calls on all grids in turns."""
     PROGRESS.tell("balance of the plans")
     balances = {str(grid): balance(grid) for grid in GRIDS}
     calls = {str(grid): _calls(grid) for grid in GRIDS}
@@ -94,6 +96,7 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, float]], measured: Measured) -> Result:
+    """Build the bench's result from the planner's `measured` times and each grid's `balances` by policy."""
     contenders = summary(complete(measured))
     targets = []
     for grid in GRIDS:
@@ -142,6 +145,7 @@ def balance(grid: PlannerCase) -> dict[str, float]:
 
 
 def _calls(grid: PlannerCase) -> dict[str, Callable[[], object]]:
+    """Return the planner's calls to time on this grid, by name, with their arguments prepared."""
     alive = grid.alive()
     profile = grid.profile()
     micro_batches = grid.num_micro_batches

@@ -43,9 +43,9 @@ class Published:
 
 
 def whole_cuts_over(rival: str) -> float:
-    """Return the throughput of whole cuts under 1F1B divided by a rival's, on the paper's grid after a failure.
+    """Return the throughput of the paper's ElasWave divided by a rival's, on the paper's grid after a failure.
 
-    Whole cuts under 1F1B are the paper's ElasWave, as far as it is known.
+    As far as is known, the paper's ElasWave runs 1F1B with whole cuts: the same stage boundaries for every micro-batch.
     """
     config = PAPER.config(Schedule.ONE_F_ONE_B, fluid=False)
     profile = PAPER.profile()
@@ -55,6 +55,7 @@ def whole_cuts_over(rival: str) -> float:
 
 
 def recycle_over_oobleck() -> float:
+    """Return ReCycle's largest simulated throughput relative to Oobleck's, over four grids with failed ranks."""
     grids = (
         (PAPER, LOST),
         (Grid(replicas=4, stages=4, layers=24, micro_batches=64), (5,)),
@@ -66,7 +67,10 @@ def recycle_over_oobleck() -> float:
 
 
 def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
-    """Simulate torchft with 30 replicas of 10 devices, and return the share of its steps that no failure spoils."""
+    """Simulate torchft with 30 replicas of 10 devices, and return the share of its steps that no failure spoils.
+
+    `mtbf_s` is the mean time between failures in the whole job.
+    """
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
     work = SimulatedWork(profile=grid.profile(), stages=10, micro_batches=30 * 8, schedule=Schedule.ONE_F_ONE_B)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
@@ -78,7 +82,10 @@ def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
 
 
 def effective_time(policy: str, devices: int, days: float, **costs: Any) -> float:
-    """Return the share of time spent on work that is kept, in pipelines that fail as often as Llama 3's."""
+    """Simulate a job whose devices fail as often as Llama 3's, and return the share of time spent on work that is kept.
+
+    `costs` replace fields of the recovery policy's `PolicyCosts`.
+    """
     workers = devices // TENSOR_PARALLEL
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)

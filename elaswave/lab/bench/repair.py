@@ -90,6 +90,10 @@ class Contestant:
     """One forked rank, which times every way of repairing its groups after the last rank has failed."""
 
     def __init__(self, me: Rank, port: int) -> None:
+        """Work out this rank's groups before and after the failure, and open its store and meshes. Collective.
+
+        Rank 0 hosts torch's TCP store on `port`.
+        """
         torch.set_num_threads(1)
         self.me = me
         self.lost = me.size - 1
@@ -121,7 +125,11 @@ class Contestant:
         return {name: laps[-repetitions:] for name, laps in self.laps.items()}
 
     def _timed(self, name: str, repair: Callable[[], AllReduce]) -> None:
-        """Time one repair; `repair` returns a function that all-reduces in a group."""
+        """Time one repair with the first use of the repaired groups, then the use of the others, as a lap of `name`.
+
+        `repair` returns a function that all-reduces in a group. All ranks call this; the lost one only waits. Raises
+        BenchError if a sum is wrong.
+        """
         tensors = {group: torch.ones(ELEMENTS) for group in self.order}
         own_groups = [group for group in self.order if len(self.survivors[group]) > 1]
         start = self.me.meet()
@@ -262,6 +270,7 @@ def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
 
 
 def targets_of(result: Result, sizes: Sequence[int]) -> list[Target]:
+    """Return the targets: from 16 ranks on, an edit beats rebuilds by the paper's factors; at 32 it is below 15 ms."""
     targets = []
     for size in (size for size in sizes if size >= 16):
         for name, goal in ((FULL, 82), (BEST_PARTIAL, 3.6)):

@@ -87,6 +87,7 @@ class Target:
 def _target(
     sign: str, is_met: Callable[[float, float], bool], name: str, of: float | Spread | None, goal: float
 ) -> Target:
+    """Return a target that compares the measurement `of`, or its median, with `goal`; `sign` shows the comparison."""
     value = of.median if isinstance(of, Spread) else of
     return Target(name=name, value=value, goal=f"{sign} {goal:g}", met=value is not None and is_met(value, goal))
 
@@ -141,6 +142,7 @@ def markdown_table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str
 
 
 def as_json(result: Result, on: Mapping[str, Any]) -> str:
+    """Return the result as one line of JSON, with `on`, the description of the `machine` that measured it."""
     values = asdict(result)
     medians = {name: values.median for name, values in result.ratios.items()}
     values |= {"machine": on, "ratios": medians, "ratio_spreads": values["ratios"]}
@@ -151,6 +153,7 @@ def as_json(result: Result, on: Mapping[str, Any]) -> str:
 
 
 def as_table(result: Result) -> RenderableType:
+    """Render a result for the terminal: tables of its figures, ratios and targets, followed by its notes."""
     parts: list[RenderableType] = []
     if result.contenders:
         parts += _medians(result.bench, result.contenders) if result.compact else [_figures(result)]
@@ -189,7 +192,10 @@ def _figures(result: Result) -> Table:
 
 
 def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
-    """Return tables of medians, one for each run of contenders with the same metrics and prefix before a colon."""
+    """Return compact tables with a row of medians for each contender.
+
+    Adjacent contenders share a table if they have the same metrics, and the same prefix before a colon.
+    """
 
     def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
         return item[0].rpartition(": ")[0], tuple(item[1])
@@ -205,6 +211,7 @@ def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
 
 
 def _digits(value: float) -> str:
+    """Format a number with at least three significant digits, and without an exponent."""
     if value == 0 or not math.isfinite(value):
         return f"{value:g}"
     return f"{value:.{max(0, 2 - math.floor(math.log10(abs(value))))}f}"

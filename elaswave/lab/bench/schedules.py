@@ -78,7 +78,7 @@ class FaultSchedule:
     leaves: list[Leave] = field(default_factory=list)
 
     def fit_engine(self, model_name: str) -> None:
-        """Move the faults at points that an engine lacks to their substitutes; see `MISSING_POINTS`."""
+        """Move each fault at a point that this model's engine never reaches to a nearby point; see `MISSING_POINTS`."""
         substitutes = {point: str(SUBSTITUTES[point]) for point in MISSING_POINTS.get(model_name, ())}
         self.faults = [
             fault.model_copy(update={"phase": substitutes.get(str(fault.phase), fault.phase)}) for fault in self.faults
@@ -88,10 +88,11 @@ class FaultSchedule:
 def random_faults(
     seed: int, workers: int, steps: int, *, faults: int, copies: int = 2, standbys: int = 0
 ) -> FaultSchedule:
-    """Draw a schedule; seeds in a row go through all points of steps and recoveries.
+    """Draw a schedule with up to `faults` kills and hangs, and with leaves and joins, that a job can survive.
 
-    At no time are more members lost than copies make up for: what is lost from one commit to the next counts
-    together. One member is never lost. Needs at least 2 workers and 4 steps.
+    Consecutive seeds go through all points of steps and recoveries. Between two commits no more members fail than
+    `copies`, the snapshots of each shard, make up for, and one member always survives. Needs at least 2 workers and 4
+    steps.
     """
     guests = 0 if standbys else min(GUESTS_MAX, workers - 2)  # a standby replaces only workers of its own node
     plan = FaultSchedule(workers=workers, guests=guests, steps=steps, standbys=standbys)
@@ -106,6 +107,7 @@ class _ScheduleWriter:
     """Fills a schedule step by step, and tracks which ranks will be members so that the job can survive it."""
 
     def __init__(self, rng: random.Random, seed: int, plan: FaultSchedule, wanted: int, copies: int) -> None:
+        """Prepare to fill the empty `plan` with up to `wanted` faults, for a job with `copies` snapshots per shard."""
         workers = plan.workers
         self.rng = rng
         self.seed = seed
@@ -168,12 +170,16 @@ class _ScheduleWriter:
         self.num_with_state = min(before, len(self.members))
 
     def _should_refill(self) -> bool:
+        """Draw whether replacements for failed ranks start in this step. They always do if one member is left."""
         return bool(self.missing) and (
             len(self.members) == 1 or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
         )
 
     def _wait_for_arrivals(self) -> None:
-        """Hold members until all who were started are members, too."""
+        """Schedule a pause of the members until all started workers have joined, and count those as members.
+
+        If one of them may be hit by a fault on arrival, they count only after the next such pause.
+        """
         self._hold()
         if not self.in_doubt:
             self.members |= self.coming
@@ -181,15 +187,18 @@ class _ScheduleWriter:
         self.in_doubt = False
 
     def _hold(self) -> None:
+        """Schedule a pause of all members in this step, until the `Conductor` has carried out its starts and leaves."""
         ranks = tuple(sorted(self.members))
         self.plan.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
 
     def _start(self, ranks: Sequence[int], *, after_loss: bool) -> None:
+        """Schedule replacements for these failed ranks: before this step, or with `after_loss` after its fault."""
         self.plan.starts.append(Start(step=self.step, ranks=tuple(sorted(ranks)), after_loss=after_loss))
         self.missing -= set(ranks)
         self.coming |= set(ranks)
 
     def _join(self) -> None:
+        """Schedule the join of one more worker on a node of its own, for which the members wait."""
         self.plan.starts.append(Start(step=self.step, newcomers=1))
         rank = min(set(range(len(self.members) + 1)) - self.members)
         self.coming.add(rank)
@@ -198,6 +207,7 @@ class _ScheduleWriter:
         self.recovering = True
 
     def _leave(self) -> None:
+        """Schedule the planned leave of a random member that has a node of its own."""
         rank = self.rng.choice(sorted(self.guest_ranks & self.members))
         self.plan.leaves.append(Leave(step=self.step, rank=rank))
         self.members.remove(rank)
@@ -207,7 +217,10 @@ class _ScheduleWriter:
         self.recovering = True
 
     def _strike(self, recovering: bool) -> None:
-        """Schedule a kill or hang of one or two members, and perhaps their replacements and a fault of one of those."""
+        """Schedule a kill or hang of one or two members, and perhaps their replacements and a fault of one of those.
+
+        `recovering` says that this step begins with a recovery, in whose phases the fault may strike.
+        """
         point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
         pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
         # a member that is lost between two steps may meet those that the step before was to lose
@@ -230,6 +243,7 @@ class _ScheduleWriter:
             self.in_doubt = True
 
     def _add(self, rank: int, point: StepPart | Phase, *, newcomer: bool = False) -> None:
+        """Schedule a kill or a hang of `rank` at this point. With `newcomer` it hits the rank's replacement instead."""
         kind = kinds.Stop if self.rng.random() < STOP_SHARE else kinds.Kill
         nth = self.rng.randint(1, NTH_MAX) if point in (StepPart.FORWARD, StepPart.BACKWARD) else 1
         until = None if newcomer else self.step
@@ -238,7 +252,9 @@ class _ScheduleWriter:
         self.num_faults += 1
 
     def _part(self) -> StepPart:
+        """Return the part of a step for the next fault, rotating with the seed and the faults so far to cover all."""
         return PARTS[(3 * self.seed + self.num_faults) % len(PARTS)]
 
     def _phase(self) -> Phase:
+        """Return the recovery phase for the next fault, rotating with the seed and the faults so far to cover all."""
         return PHASES[(2 * self.seed + self.num_faults) % len(PHASES)]

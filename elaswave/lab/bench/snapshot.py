@@ -52,6 +52,7 @@ def run(arguments: argparse.Namespace) -> Result:
 def _measure(
     arguments: argparse.Namespace, configs: Mapping[str, Config], result: Callable[[Measured], Result]
 ) -> Measured:
+    """Time a job for each config in turns. `result` builds the figures so far if the bench is stopped early."""
     jobs = {
         name: Contender(
             service=partial(node_service, f"snapshot-{name}", config, arguments.workers),
@@ -73,6 +74,7 @@ def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
     result = Result(bench="snapshot", config=config, notes=[about, SENT])
 
     def add(label: str, measured: Measured) -> Result:
+        """Add one size's figures to the result, with the time that snapshots add, once both jobs have some."""
         if measured.keys() != {NONE, DEFAULT}:
             return result
         added = {
@@ -95,6 +97,7 @@ def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
 
 
 def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> Result:
+    """Build the bench's result, with each job's step time and CPU time relative to the job without snapshots."""
     ratios = {
         f"{name} / {NONE}, {metric}": spread(paired_ratios(metrics[metric], measured[NONE][metric]))
         for name, metrics in measured.items()
@@ -119,6 +122,7 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
 
 class Sender(LayersTrainer):
     def figures(self) -> dict[str, float | None]:
+        """Return the MiB that this worker sends to its neighbours per step for snapshots, computed from its shard."""
         shards = layers_of(self.job).shards
         settings = self.job.member.config.snapshot
         state_bytes = shards.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0

@@ -84,6 +84,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
+    """Inject faults into one job for the given time, then compare all its steps bitwise with one worker's."""
     if arguments.minutes <= 0:
         raise ConfigError("--minutes", arguments.minutes, "give more than 0")
     folder = run_folder.create(Path(arguments.runs), "soak", option="--runs")
@@ -158,6 +159,7 @@ class SoakJob:
     """
 
     def __init__(self, folder: Path, started: Processes, words: Sequence[str], variables: Mapping[str, str]) -> None:
+        """Prepare the job without starting it. `folder` is its run folder, and `started` will own its processes."""
         self._words = words
         self._variables = variables
         self.folder = folder
@@ -192,6 +194,7 @@ class SoakJob:
         self._wait_until_whole(0.0)
 
     def _start_node(self) -> None:
+        """Start one more torchrun with its workers and a standby, which joins the job or helps to begin it."""
         name = f"node-{next(self._numbers)}"
         more = rendezvous(self._port, self.folder.name, f"{1 if self.nodes else NODES}:1000")
         environment = {
@@ -219,7 +222,10 @@ class SoakJob:
         return sum(processes.started_ticks(pid) > 0 for pid in self._seen)
 
     def until(self, done: Callable[[], bool], kind: str) -> None:
-        """Read events and sample the processes until `done` returns true. Raises BenchError if that takes too long."""
+        """Read events and sample the processes until `done` returns true. Raises BenchError if that takes too long.
+
+        `kind` says in that error what was waited for.
+        """
 
         def look() -> bool | None:
             events = self._follower.poll()
@@ -234,6 +240,7 @@ class SoakJob:
         self._started.wait(look, PATIENCE_S, f"{self.folder}: {kind}")
 
     def _observe(self, event: Mapping[str, Any]) -> None:
+        """Keep an event, and track members, recoveries, commits, and steps whose digests differ between workers."""
         kind = event["kind"]
         if kind == Kind.SPAN and event["name"] not in tuple(Phase):
             return
@@ -249,6 +256,10 @@ class SoakJob:
                 self.mismatches.add(event["step"])
 
     def _sample(self, now: float) -> None:
+        """Record the memory, files and threads of every worker and agent, to find leaks over the run.
+
+        Workers are then signalled to give back free memory.
+        """
         roles = dict.fromkeys(self.members.values(), "worker")
         roles |= {process.pid: "agent" for process in self._state.agents.values()}
         samples = [sample for pid, role in roles.items() if (sample := sample_process(now, pid, role, self.recoveries))]
@@ -313,6 +324,11 @@ class SoakJob:
 def _result(
     arguments: argparse.Namespace, job: SoakJob, spared: int, counts: Mapping[str, int], left: int, wrong: set[int]
 ) -> Result:
+    """Build the bench's result: recoveries by cause, throughput, leaks of the oldest processes, and the targets.
+
+    `spared` is the pid of the worker that faults avoided, `counts` has the faults by kind, `left` is the number of
+    processes left behind, and `wrong` has the steps whose digests differ.
+    """
     history = build_history(job.events)
     measured = recoveries(history)
     unplanned = [recovery for recovery in measured if not {*recovery.cause.split(", ")} & FAULT_KINDS.keys()]

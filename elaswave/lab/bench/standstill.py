@@ -62,6 +62,7 @@ def failing_at_standstill(progress: Progress, look_s: float = LOOK_S) -> Iterato
     still_looks = 0
 
     def look(*_: object) -> None:
+        """Check for movement at each alarm, and raise BenchError after every `LOOKS` checks in a row without any."""
         nonlocal usages, num_told, still_looks
         before = usages
         usages = _usages_from(os.getpid())

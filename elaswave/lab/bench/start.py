@@ -111,6 +111,7 @@ def commands(workers: int) -> Mapping[str, tuple[str, Sequence[str]]]:
 
 
 def _first_step_s(module: str, words: Sequence[str]) -> float:
+    """Run `python -m module words` in a new folder, and return the seconds until the job has ended its first step."""
     with Processes() as processes:
         stamp = processes.folder / "first-step"
         for name, text in SCRIPTS.items():

@@ -137,7 +137,10 @@ of the images."""
 
 
 def adapt(world: World, wording: Wording, objective: Objective, steps: int, generator: torch.Generator) -> nn.Module:
-    """Train a copy of the source generator towards the wording's style with this objective, and return it."""
+    """Train a copy of the source generator towards the style that `wording` describes, and return the copy.
+
+    `objective` has the terms of the loss. The argument `generator` is the source of random numbers.
+    """
     source = world.source
     fisher_latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
     restyling = Restyling(
@@ -160,11 +163,15 @@ def adapt(world: World, wording: Wording, objective: Objective, steps: int, gene
 def find_wording(
     encoders: SmallEncoders, before: str, after: str, generator: torch.Generator, *, count: int = 6, steps: int = 2000
 ) -> Wording:
+    """Embed the texts of the old and the new style, and learn `count` variations of the new one for `adapt`."""
     return semantic_variations(encoders, tokenize([before, after]), count=count, steps=steps, generator=generator)
 
 
 def make_world(seed: int, scale: Scale) -> World:
-    """Train the encoders, the source generator and the two judges from scratch."""
+    """Train all models of the experiment from scratch: the encoders, a generator of plain digits, and two judges.
+
+    The judges are classifiers of an image's style and of its digit, which only rate the results.
+    """
     generator = torch.Generator().manual_seed(seed)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
@@ -183,6 +190,7 @@ def make_world(seed: int, scale: Scale) -> World:
 
 
 def save(world: World, wording: Wording, path: Path) -> None:
+    """Write the encoders, the source generator and the styles' text embeddings to a file that `load` reads."""
     tensors = nn.ModuleDict({"encoders": world.encoders, "source": world.source}).state_dict()
     of_wording = {"wording.before": wording.before, "wording.changes": wording.changes}
     save_file({**tensors, **of_wording, "wording.loss": torch.tensor(wording.loss)}, path)
@@ -244,6 +252,7 @@ def _learn_images(
 def _learn_to_judge(
     style_judge: nn.Module, digit_judge: nn.Module, pictures: Pictures, steps: int, generator: torch.Generator
 ) -> None:
+    """Train the two classifiers that rate generated images, one by their style and one by their digit."""
     optimizer = torch.optim.Adam([*style_judge.parameters(), *digit_judge.parameters()], 2e-3)
     for _ in range(steps):
         images, style, digit = pictures.draw(256, 0.05, generator)
@@ -252,6 +261,7 @@ def _learn_to_judge(
 
 
 def _judge(classes: int, hidden: int = 1) -> nn.Module:
+    """Build a perceptron from an image's pixels to `classes` logits, with `hidden` hidden layers."""
     slope = 0.2 if hidden > 1 else 0.0
     inner = [part for _ in range(hidden - 1) for part in (nn.Linear(128, 128), nn.LeakyReLU(slope))]
     return nn.Sequential(nn.Linear(PIXELS, 128), nn.LeakyReLU(slope), *inner, nn.Linear(128, classes))
@@ -282,9 +292,10 @@ OBJECTIVES: Mapping[str, Objective] = {
 def run(
     seed: int, scale: Scale, steps: int = STEPS, keep: Path | None = None
 ) -> tuple[dict[str, dict[str, float]], float]:
-    """Adapt a generator with every objective; `keep`: a file for the world and the wording.
+    """Adapt a generator of plain digits to thick ones with every objective, and rate the images of each.
 
-    Returns objective, or "source" -> how its images look; and what the loss of the text's variations came to.
+    Returns the ratings by objective, with "source" for the generator before; and the final loss of the text's
+    variations. `keep` is a file to `save` the trained encoders and the source generator to.
     """
     world = make_world(seed, scale)
     generator = torch.Generator().manual_seed(seed)

@@ -211,7 +211,11 @@ def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterato
 
 
 def targets_of(case: LossCase, result: Result) -> Iterator[Target]:
-    """Yield the targets of one case: near the bound in every draw, and no rival ahead in any."""
+    """Yield one case's targets: our throughput is near what the survivors could do at best, and no rival is ahead.
+
+    Both must hold in every draw of failed ranks. On the paper's grid, two rivals must instead be behind by
+    `PAPER_GOALS`.
+    """
     paper = case.grid == PAPER
     goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL
     share = result.contenders[f"{OURS}, {case}"]["share_of_bound"]

@@ -69,10 +69,15 @@ class Emulated:
 def emulate(
     grid: Grid, lost: Sequence[int], schedule: Schedule, machine: Overheads, *, unit_s: float = 0.0
 ) -> dict[str, Emulated]:
-    """Run the plans of all policies that can go on, with a process for every survivor.
+    """Run each policy's plan with a real process for every survivor; return its step time beside the simulated one.
 
-    `grid` is that before the loss, with layers of equal cost. `schedule`: for policies that have none of their own.
-    `unit_s`: seconds that a layer's forward takes; 0: time passes at once.
+    Policies that cannot go on after the failure are left out.
+
+    Args:
+        grid: the job before the ranks `lost` fail, with layers of equal cost.
+        schedule: the pipeline schedule for policies that have none of their own.
+        machine: the modelled times of messages and updates.
+        unit_s: the seconds that a layer's forward takes; with 0, time passes at once.
     """
     profile = replace(_stage(grid, grid.config(schedule)).layers.profile(), costs=(1.0,) * grid.layers)
     jobs: dict[str, Job] = {}
@@ -111,7 +116,9 @@ def _tries(
 ) -> dict[str, Any]:
     """Run a plan's steps on this member, and return its losses and the timing of each try.
 
-    A try has the time of a step of all members, and this member's overshoot.
+    A try has the time of a step of all members, and this member's overshoot: the time that its operations took,
+    divided by their modelled time. On a wall clock (`unit_s` above 0), a try with too much overshoot is repeated.
+    `real` is the group that carries the messages.
     """
     policy, config, plan = job
     stage = _stage(grid, config)
@@ -150,6 +157,7 @@ class TimedGroup:
     """
 
     def __init__(self, group: Group, message: float, costs: Sequence[float], unit_s: float, zero_s: float) -> None:
+        """Wrap a real group. `message` is a message's delay, in the same units as the layers' `costs`."""
         self.planned = self.taken = self._now = 0.0
         self._group = group
         self._message = message
@@ -159,6 +167,7 @@ class TimedGroup:
         self._stops: dict[tuple[int, int], int] = {}
 
     def begin(self, operations: Sequence[Operation]) -> None:
+        """Note the last layer of each of this member's operations, from which `span` computes their costs."""
         self._stops = {(op.micro_batch, op.start): op.stop for op in operations}
 
     @contextmanager
@@ -172,6 +181,7 @@ class TimedGroup:
         self.taken += self.clock() - begin
 
     def clock(self) -> float:
+        """Return this member's time in units of the costs: by the wall clock, or virtual if `unit_s` is 0."""
         return (time.monotonic() - self._zero_s) / self._unit_s if self._unit_s else self._now
 
     def until(self, instant: float) -> None:
@@ -196,10 +206,12 @@ class TimedGroup:
         return max([value, *room.flatten().tolist()])
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> PendingMessage:
+        """Begin to send a tensor, with this member's time appended for the receiver's clock."""
         stamp = torch.tensor([self.clock()], dtype=torch.float64).view(torch.uint8)
         return self._group.isend(torch.cat([tensor.reshape(-1).view(torch.uint8), stamp]), dst, tag)
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
+        """Begin to receive a tensor and its sender's time. The tensor is filled only in `wait`."""
         room = torch.empty(tensor.nbytes + STAMP_BYTES, dtype=torch.uint8)
         return _Stamped(tensor, room, self._group.irecv(room, src, tag))
 

@@ -71,6 +71,7 @@ def capacities(workers: int) -> dict[str, float]:
 
 
 def config_of(grid: Grid, schedule: Schedule, contender: PacedContender) -> Config:
+    """Return the config of a contender's endless job on this grid, with sleeping layers and without standbys."""
     values = grid.config(schedule, fluid=grid.stages > 1).model_dump(mode="json")
     values["model"] |= {"name": f"{paced.__name__}:OnDevice", "layers": grid.layers}
     values["data"]["source"] = f"{paced.__name__}:Numbers"
@@ -96,6 +97,7 @@ class MiniatureJob(LoggedJob):
         self._job = processes.enter_context(job)
 
     def commits(self) -> list[LoggedCommit]:
+        """Return all commits so far. Raises BenchError if a worker has ended other than by SIGKILL."""
         while self._job.running and (ended := self._job.ended(0)) is not None:
             if (status := ended[2]) != -signal.SIGKILL:
                 raise BenchError(f"a worker ended with {status}\n{self._job.log()}")
@@ -149,7 +151,10 @@ def measure(name: str, grid: Grid, schedule: Schedule, starter: Starter) -> Iter
 
 
 def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, phase: str) -> float | None:
-    """Return the median time of the first settled steps that `workers` workers committed; None while too few."""
+    """Return the median step time in a phase that began at the wall time `since`; None while it has too few steps.
+
+    Only steps that exactly `workers` workers committed count, and the phase's first `SETTLING_STEPS` are skipped.
+    """
     by_step: dict[int, list[float]] = {}
     for commit in commits:
         if commit.t > since:
@@ -161,6 +166,7 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
 
 def _train(config: Config) -> None:
+    """Train as one worker of a timed job, with layers that sleep for their time on the simulated device."""
     if config.dvfs.backend is DvfsBackend.SIMULATED:  # all contenders' layers take equally long at the nominal clock
         device = Simulated(config.dvfs)
         paced.DEVICE.clock_slowdown = device.profile.slowdown(device.range_mhz(0)[-1])

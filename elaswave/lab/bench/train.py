@@ -55,6 +55,7 @@ class Worker:
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
+        """Build the workload, find this worker's rank and micro-batches, and open its file of events."""
         from elaswave.config import from_mapping
         from elaswave.lab.bench.fine_tuning import FineTuning
         from elaswave.lab.bench.workload import Workload
@@ -264,7 +265,10 @@ def torchft(worker: Worker) -> None:
 
 
 def lighthouse() -> None:
-    """Serve torchft's groups until killed; the address goes into a file, whole or not at all."""
+    """Run torchft's coordinator, the lighthouse, until killed, and write its address atomically to a file.
+
+    The command line has that file's path, and the lighthouse's settings as JSON.
+    """
     from torchft.coordination import LighthouseServer
 
     path = Path(sys.argv[2])

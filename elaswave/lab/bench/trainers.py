@@ -79,6 +79,7 @@ class LayersTrainer:
                 self._optimizer.step()
 
     def figures(self) -> dict[str, float | None]:
+        """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""
         shards = layers_of(self.job).shards
         kept_bytes = shards.optimizer.state().raw.nbytes  # the other version
         for copy in shards.pool.copies.values():
@@ -173,6 +174,7 @@ class Steps:
 
 
 def _build_loop(name: str, *, fused: bool = True) -> tuple[Any, DataLoader, torch.optim.Optimizer]:
+    """Return the model, loader and optimizer of the workload `name`, seeded alike for all contenders."""
     torch.manual_seed(0)
     model, data, batch_size = WORKLOADS[name]()
     # weights hardly move: others would change how long a step takes
@@ -257,6 +259,7 @@ def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iter
 
 
 def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
+    """Train with DeepSpeed's ZeRO stage 1 without end, and yield each step's loss."""
     deepspeed = import_deepspeed()
     connect(rank, world)
     deepspeed.init_distributed(dist_backend="gloo", verbose=False)
@@ -284,6 +287,10 @@ def import_deepspeed() -> Any:
 
 
 def deepspeed_engine(workload: Workload, accumulation: int, *, universal: bool = False) -> Any:
+    """Return a DeepSpeed engine for the workload's model, with `accumulation` micro-batches per rank and step.
+
+    With `universal` it loads universal checkpoints, which any number of workers can resume from.
+    """
     import deepspeed
 
     config = {**settings(workload.config, accumulation), "checkpoint": {"load_universal": universal}}
@@ -315,6 +322,7 @@ class StageLayers(nn.Module):
         self._micro_batches = count()
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """Run this stage's layers on the next micro-batch, with the dropout that all contenders use for it."""
         step, micro_batch = divmod(next(self._micro_batches), self._workload.config.micro_batches)
         self._workload.draw_for(step + 1, micro_batch)
         for layer in self.stack:

@@ -48,7 +48,7 @@ def take_turns(
     repetitions: int,
     result: Callable[[Measured], Result] | None = None,
 ) -> dict[str, dict[str, list[float]]]:
-    """Let every contender compute a block of steps in every repetition; call it before this process has threads.
+    """Time all contenders' jobs, each for one block of steps per repetition; call it before this process has threads.
 
     `steps` are per block, after `WARM_UP_STEPS` that are not counted. `result` makes figures if the bench is stopped
     early, of the contenders that have had a turn. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a
@@ -82,6 +82,7 @@ def take_turns(
         environments = [services.enter_context(contender.service()) for contender in contenders.values()]
 
         def body(me: Rank) -> None:
+            """Run one forked rank as a worker of the contender that the rank belongs to, in its environment."""
             turn, worker = divmod(me.rank, workers)
             os.environ |= {**environments[turn], "WORLD_SIZE": str(workers)}
             os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(worker))
@@ -96,12 +97,16 @@ def take_turns(
 
 
 def _so_far(result: Callable[[Measured], Result], measured: Measured) -> Result:
+    """Build the result of a bench that was stopped early, from the contenders that have had a turn."""
     begun = {name: metrics for name, metrics in measured.items() if metrics}
     return result(complete(begun) if begun else {})
 
 
 def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, steps: int, repetitions: int) -> None:
-    """Start this rank's trainer in its turn, then compute a timed block in its turn of each repetition."""
+    """Start this rank's trainer in its turn, then compute a timed block in its turn of each repetition.
+
+    `turn` is the number of this rank's contender among `turns` contenders. While the others compute, this rank waits.
+    """
     for _ in range(turn):  # one job starts after the other
         me.meet()
     me.exchange(STARTS)
@@ -116,6 +121,7 @@ def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, st
 
 
 def _block(trainer: TurnTaker, steps: int) -> Lap:
+    """Warm up, time `steps` steps, and return the wall and CPU milliseconds per step with the trainer's own figures."""
     trainer.steps(WARM_UP_STEPS)  # caches hold the memory of the job before
     start = time.monotonic()
     cpu_s = time.process_time()

@@ -18,6 +18,10 @@ process had: `memory_bytes` of its own, without pages of files such as libraries
 
 
 def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | None:
+    """Read a process's memory, open files and threads from /proc; None if it is ending or gone.
+
+    The time `t`, its `role` and the job's number of `recoveries` so far only label the sample.
+    """
     folder = Path("/proc") / str(pid)
     try:
         status = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())

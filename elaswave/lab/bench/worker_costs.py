@@ -53,6 +53,7 @@ class Meter:
     """A callback of the measured jobs: writes down a worker's counts when it commits a step."""
 
     def __init__(self) -> None:
+        """Patch the built-in transport of this worker, so that every message that it sends or receives is counted."""
         self._path = Path(os.environ[RUN_FOLDER_VARIABLE]) / METERS / f"{os.getpid()}.jsonl"
         self._path.parent.mkdir(exist_ok=True)
         self._counts = Counter(messages=0, report_bytes=0)
@@ -73,6 +74,7 @@ class Meter:
         Inbox.on_frame = counted_frame  # pyrefly: ignore [bad-assignment]
 
     def _count(self, link: Link, kind: int, num_bytes: int) -> None:
+        """Note the link's peer, and count one message unless it only tells the epoch. Only reports count with bytes."""
         self._peers.add(link.peer)
         if kind != FrameKind.EPOCH:  # those depend on how long workers wait for a core
             self._counts.update(messages=1, report_bytes=num_bytes * (kind == FrameKind.NOTE))
@@ -106,6 +108,7 @@ def read_meters(folder: Path) -> list[list[Row]]:
 
 
 def results_of(workers: Sequence[Sequence[Row]]) -> set[tuple[int, str, float]]:
+    """Return all distinct (step, digest, loss) in the workers' rows, to compare two jobs bitwise."""
     return {(row["step"], row["digest"], row["loss"]) for rows in workers for row in rows}
 
 

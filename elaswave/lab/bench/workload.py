@@ -86,7 +86,7 @@ class Workload:
         return list(range(index, self.config.micro_batches, of))
 
     def loss(self, wrapped: Callable[[torch.Tensor], torch.Tensor], step: int, micro_batch: int) -> torch.Tensor:
-        """Return the mean loss per token of one micro-batch, computed through `wrapped`."""
+        """Return the mean loss per token of one micro-batch. `wrapped` is the model, or a wrapper of it such as DDP."""
         self.draw_for(step, micro_batch)
         inputs, targets = self.batch(step, micro_batch)
         return self.model.loss_sum(wrapped(inputs), targets) / targets.numel()
@@ -94,9 +94,10 @@ class Workload:
     def backward(
         self, parallel: Any, step: int, micro_batches: Sequence[int], enter: Callable[[str], None] = lambda part: None
     ) -> torch.Tensor:
-        """Add up the mean gradient of this replica's micro-batches; those of all are reduced with the last one.
+        """Accumulate the mean gradient of this replica's micro-batches, and reduce over replicas with the last one.
 
-        `enter`: called as "forward" and "backward" begin. Returns the mean loss.
+        `parallel` is the model under DDP or FSDP2. `enter` is called with "forward" and "backward" as these begin.
+        Returns the mean loss.
         """
         total = torch.zeros(())
         for number, micro_batch in enumerate(micro_batches, 1):

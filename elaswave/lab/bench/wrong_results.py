@@ -58,6 +58,7 @@ class Findings:
     costs: dict[str, float] = field(default_factory=dict)
 
     def measured(self) -> Measured:
+        """Return the findings as the bench's rows: one per kind of fault, one for the healthy run, and one per cost."""
         rows: dict[str, dict[str, Sequence[float]]] = {}
         for kind, steps in self.steps_until_found.items():
             steps_until_found = [number for number in steps if number is not None]
@@ -71,6 +72,7 @@ class Findings:
         return rows | {f"checks, {model}": {"cost_percent": [100 * cost]} for model, cost in self.costs.items()}
 
     def targets(self) -> list[Target]:
+        """Return the targets of what was measured: all faulty processors found, no false alarm, and cheap checks."""
         targets = []
         if results := [number is not None for steps in self.steps_until_found.values() for number in steps]:
             targets.append(at_least("share of the faulty processors that were found and left out", fmean(results), 1))
@@ -101,12 +103,14 @@ def inject_faults(starter: Starter, folder: Path, number: int, seed: int, findin
 
 
 def run_healthy(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
+    """Train a tiny model without faults, and add the false alarms and the cost of the checks to `findings`."""
     history = _train(starter, folder / "healthy", TINY, steps)
     findings.healthy = {"steps": steps, "compared": history.run.rechecked, "false_alarms": len(history.wrong)}
     findings.costs["tiny model"] = _cost_of_checks(history)
 
 
 def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
+    """Add the share of time that the checks take to `findings`, for a script's own loop and for the layer engine."""
     findings.costs["usual model"] = _cost_of_checks(_train(starter, folder / "cost", USUAL, steps))
     for name, stages in LAYOUTS.items():
         PROGRESS.tell(f"{steps} healthy steps of {name}")
@@ -116,6 +120,7 @@ def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings)
 
 
 def _train(starter: Starter, folder: Path, sizes: tuple[int, int], steps: int) -> History:
+    """Run a healthy job with frequent checks, and return its history. `sizes` is (model width, batch size)."""
     PROGRESS.tell(f"{steps} healthy steps, of which every second one is checked")
     words = _words(sizes, steps, f"--elasticity.recheck={SHARE_OF_HEALTHY}")
     with MiniJob(starter, folder, workers=WORKERS, script=words) as job:
@@ -134,9 +139,10 @@ def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
 
 
 def _cost_of_checks(history: History) -> float:
-    """Return the share of time that the checks would add at the default of `elasticity.recheck`.
+    """Return the share of time that checks for faulty processors would add at the default of `elasticity.recheck`.
 
-    It is what checked steps take beyond unchecked neighbours, from commit to commit, times their share by default.
+    The extra time of a checked step is measured against its unchecked neighbours, from commit to commit. It is then
+    multiplied by the share of steps that are checked by default.
     """
     commits = [commit for commit in history.commits if commit.rank == 0]
     steps = [
