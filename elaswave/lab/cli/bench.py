@@ -116,6 +116,7 @@ def _options(name: str, add_arguments: Callable[[argparse.ArgumentParser], None]
 
 
 def _parse(words: Sequence[str]) -> argparse.Namespace:
+    """Parse the benchmark's name, and leave its own options in `rest`. Raises ConfigError for an unknown name."""
     width = max(map(len, BENCHES)) + 4
     lines = [
         textwrap.fill(text, 80, initial_indent=f"  {name:<{width - 2}}", subsequent_indent=" " * width)

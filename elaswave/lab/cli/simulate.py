@@ -79,6 +79,10 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _study(arguments: argparse.Namespace, config: Config, profile: Profile, cluster: Cluster) -> Study:
+    """Build the simulation's settings from the command line and the config.
+
+    A trace of spot capacity replaces the cluster's failure rates and the number of days.
+    """
     stages = config.parallelism.stages
     schedule = config.parallelism.schedule
     kept = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
@@ -91,6 +95,7 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
         raise ConfigError("--notice", True, "goes with --trace")
 
     def job(where: Cluster) -> SimulatedJob:
+        """Return the job for a cluster of any size, with a batch that grows with its number of pipelines."""
         micro_batches = where.ranks // stages * arguments.per_pipeline
         work = SimulatedWork(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
         return SimulatedJob(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **kept)
