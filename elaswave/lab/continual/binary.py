@@ -16,7 +16,10 @@ from elaswave.lab.continual.ewc import ByParameter, Options, State
 
 
 def moments(field: Tensor, beta: float) -> tuple[Tensor, Tensor]:
-    """Return the mean and the variance of binary weights with these fields, at the inverse temperature `beta`."""
+    """Return the mean and the variance of binary weights with these fields, at the inverse temperature `beta`.
+
+    A field is the trained real number that sets how likely its weight is +1 rather than -1.
+    """
     mean = torch.tanh(beta * field)
     return mean, 1 - mean.square()
 
@@ -111,6 +114,7 @@ class FieldAdam(ByParameter):
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
+        """Take an Adam step on one parameter, pulled towards its prior, and renew the prior each step or task."""
         first = state["exp_avg"]
         second = state["exp_avg_sq"]
         prior = state["prior"]

@@ -47,6 +47,10 @@ class CLASSP(ByParameter):
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
+        """Update one parameter with its gradients above the threshold, each damped by its element's sum of gradients.
+
+        There is no damping in the first task, or without `apply_decay`.
+        """
         is_first_task = step <= group["first_task_steps"]
         power = group["power"]
         total = state["grad_sum"]

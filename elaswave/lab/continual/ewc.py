@@ -83,7 +83,9 @@ class ElasticWeights(Penalty):
         self.anchors = self._placed(state["anchors"])
 
     def add(self, name: str, parameter: nn.Parameter, added: Tensor) -> None:
-        """Add to the importances of a parameter's local shard, and update its anchor.
+        """Add newly measured importances to those of a parameter's local shard, and update its anchor.
+
+        The anchor is the value that the penalty pulls the parameter to.
 
         Weights don't change during a measurement, so the springs of its steps merge into that of the whole task.
         """
@@ -139,7 +141,7 @@ class EWC:
 
     @torch.no_grad()
     def consolidate(self, fisher: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
-        """End a task with these importances and the weights as it leaves them."""
+        """End a task: add its importances `fisher` to the penalty, anchored at the `weights` that the task leaves."""
         for name, added in fisher.items():
             self.springs[name] = joined(self.springs.get(name), added, weights[name].detach(), online=self._online)
 
@@ -197,6 +199,7 @@ class ByParameter(torch.optim.Optimizer):
         """Update one parameter and its state in place, but not its gradient; `step` counts from 1."""
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a group as torch does, and create its parameters' state. Raises ValueError for an illegal option."""
         super().add_param_group(param_group)
         group = self.param_groups[-1]
         for name, (is_legal, rule) in _RANGES.items():
@@ -228,6 +231,7 @@ class ByParameter(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
+        """Call `update` for each parameter with a gradient, in float32 or better, and return the closure's loss."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -306,6 +310,11 @@ class ElasticSGD(ByParameter):
         return lambda step: estimated_steps(step, of["task_ends"], of["fisher_steps"]) > 0
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
+        """Take an SGD step on one parameter with the penalty's pull, and estimate its importance as a task ends.
+
+        A task's last `fisher_steps` steps sum squared gradients, and with `per_sample` leave the weight unchanged. The
+        very last one adds their mean to the importance, and moves the anchor.
+        """
         summed = estimated_steps(step, group["task_ends"], group["fisher_steps"])
         if summed == 1:
             state["squares"].zero_()
@@ -331,7 +340,11 @@ class ElasticSGD(ByParameter):
 
 
 def estimated_steps(step: int, task_ends: Sequence[int], fisher_steps: int) -> int:
-    """Return how many squared gradients are in a task's sum after this step, counted from 1; 0 if it adds none."""
+    """Return how many steps have gone into the current task's importance estimate, up to and including `step`.
+
+    Only the last `fisher_steps` steps before one of the `task_ends` count; for any other step the result is 0. Steps
+    count from 1.
+    """
     start = max((end for end in task_ends if end < step), default=0)
     end = min((end for end in task_ends if end >= step), default=None)
     if end is None:

@@ -51,9 +51,10 @@ _hosts = WeakKeyDictionary[Penalty, ref[torch.optim.Optimizer]]()
 
 
 def _host(optimizer: Any, ewc: Penalty) -> None:
-    """Make the importances part of this optimizer's state, and no longer of another one's.
+    """Make the importances part of this optimizer's state, so that snapshots and checkpoints include them.
 
-    Its methods are wrapped, because some optimizers load their state without calling torch's hooks.
+    An optimizer that had them before stops saving them. The optimizer's methods are wrapped, because some optimizers
+    load their state without calling torch's hooks.
     """
     while isinstance(optimizer, AcceleratedOptimizer):
         optimizer = optimizer.optimizer
@@ -100,6 +101,7 @@ class _KeepingImportances(Trainer):
         self.add_callback(_Calls(self._before_optimizer, self._gather_if_unsharded_next))
 
     def _before_optimizer(self) -> None:
+        """Act on a step's gradients just before the optimizer steps: add the penalty's, or measure importances."""
         raise NotImplementedError
 
     def create_optimizer(self, *args: Any, **more: Any) -> Any:
@@ -177,6 +179,7 @@ class _Measurement(_KeepingImportances):
     """A Trainer that measures importances. A batch is a list of single samples, each with its own backward pass."""
 
     def __init__(self, trainer: EWCTrainer, samples: Any) -> None:
+        """Set up one pass over `samples` with the model, arguments and collator of `trainer`, without logs or saves."""
         arguments = copy.copy(trainer.args)
         vars(arguments).update(MEASURING_ARGUMENTS)
         collate = partial(_collate_singly, trainer.data_collator)
@@ -187,10 +190,12 @@ class _Measurement(_KeepingImportances):
         self.remove_callback(PrinterCallback)
 
     def _set_signature_columns_if_needed(self) -> None:
+        """Keep the same columns of the data set as the script's Trainer, whose `compute_loss` gets the samples."""
         self._trainer._set_signature_columns_if_needed()
         self._signature_columns = self._trainer._signature_columns
 
     def create_optimizer(self, *args: Any, **more: Any) -> Any:
+        """Create an optimizer that changes no weight, and only makes the job sum the measured parameters' gradients."""
         if not isinstance(self.optimizer, AcceleratedOptimizer):
             self.optimizer = resting_optimizer(self.ewc.parameters().values())
         return super().create_optimizer(*args, **more)

@@ -54,6 +54,7 @@ class Fisher:
         return {name: optimized(parameter) for name, parameter in self._of_model().items()}
 
     def _of_model(self) -> dict[str, nn.Parameter]:
+        """Return the measured parameters by name, as their modules hold them at present; sharding replaces them."""
         return {name: getattr(owner, name.rpartition(".")[2]) for name, owner in self._owners.items()}
 
     # -- state -------------------------------------------------------------------------------------------------

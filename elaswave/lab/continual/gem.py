@@ -34,6 +34,7 @@ class EpisodicMemory:
         return {"samples": list(self._samples), "classes": list(self._classes)}
 
     def load_state_dict(self, state: Mapping[str, Sequence[Tensor]]) -> None:
+        """Load the kept samples, and rebuild the sparse forms of them that `gradients` multiplies with."""
         self._samples = list(state["samples"])
         self._classes = list(state["classes"])
         if self._samples:
@@ -88,7 +89,10 @@ class EpisodicMemory:
 
 
 def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
-    """Return the (tasks,) v >= margin that minimises |g + G'v|, given G G' and G g for earlier tasks' gradients G.
+    """Return how much of each earlier task's gradient to add to a step's gradient, so that it harms no earlier task.
+
+    With the step's gradient g and the earlier gradients G, that is the (tasks,) v >= margin that minimises |g + G'v|.
+    `gram` is G G', and `products` is G g.
 
     This is the dual of the search for the nearest gradient. With G G' = L L' it is a problem
     of least squares in v - margin, which must not be negative. Needs SciPy, which comes with scikit-learn.

@@ -111,7 +111,10 @@ def semantic_variations(
 
 
 def variations(target: Tensor, offsets: Tensor) -> Tensor:
-    """Return (variations, width) points around a text's embedding, (width,), as far from it as it is long."""
+    """Return variations of a text's embedding `target`, (width,): one in the direction of each row of `offsets`.
+
+    Each is as far from the embedding as that is long. The result is (variations, width).
+    """
     return target + target.norm() * functional.normalize(offsets, dim=1)
 
 
@@ -249,6 +252,7 @@ class Restyling:
         to_pixels: Callable[[Tensor], Tensor] = lambda images: images,
         generator: torch.Generator | None = None,
     ) -> None:
+        """Store the parts of the loss. If it has an elastic term, measure the importance of the source's weights."""
         self._generator = generator
         self._source = source
         self._encoder = encoder
@@ -275,7 +279,7 @@ class Restyling:
         return loss + self._springs.penalty(dict(adapted.named_parameters())) if self._objective.elastic else loss
 
     def loss_of(self, images: Tensor, latents: Tensor) -> Tensor:
-        """Return the scalar loss without the springs, for images that were already generated from `latents`."""
+        """Return the scalar loss without the elastic penalty, for images that were already generated from `latents`."""
         objective = self._objective
         with torch.no_grad():
             before = self._embed(self._source(latents))

@@ -109,7 +109,11 @@ class ElasticAdapters(Penalty):
                     self.anchors[f"{path}.{letter}"] = placed_like(local(factor).to(added.dtype, copy=True), factor)
 
     def _stretch(self, path: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-        """Return an adapter's unsharded A and B, the merged weight's change from the anchor, and its importances."""
+        """Return what the penalty needs of the adapter in the layer at `path`, all unsharded.
+
+        That is its factors A and B, the merged weight's change since the last measurement, and the importances. Raises
+        ConfigError if the adapter is merged or not the active one.
+        """
         adapter = self._adapters[path]
         if adapter.layer.active_adapters != [adapter.name] or adapter.layer.merged:
             why = f"had the adapter {adapter.name!r} active and not merged; make a new ElasticAdapters for another"
@@ -157,6 +161,7 @@ def _whole(tensor: Any) -> Tensor:
 
 
 def _add_gradient(parameter: nn.Parameter, whole: Tensor) -> None:
+    """Add the unsharded gradient `whole` to a trained parameter's `.grad`, or its share to the local shard."""
     if not parameter.requires_grad:
         return
     added = placed_like(whole.to(parameter.dtype), parameter)

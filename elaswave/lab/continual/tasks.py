@@ -98,6 +98,7 @@ def scikit_learn(module: str) -> Any:
 
 
 def permuted_digits(seed: int, tasks: int = 5) -> list[Task]:
+    """Return tasks of the same digit images: first as they are, then each with its pixels in a random order."""
     base = _digits(seed)
     generator = np.random.default_rng([1, seed])
     orders = [torch.arange(base.train_x.shape[1])]
@@ -134,6 +135,7 @@ def clusters(seed: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def text_domains(seed: int) -> list[Task]:
+    """Return three tasks of predicting the next character: in prose, in code, and in tables."""
     tasks = []
     for number, domain in enumerate(DOMAINS):
         x, y = windows(domain, TEXT_TRAIN + TEXT_TEST, np.random.default_rng([2, seed, number]))
