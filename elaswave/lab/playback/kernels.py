@@ -78,6 +78,7 @@ def _arithmetic(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
 
 
 def _signature(value: Any) -> Hashable:
+    """Return a hashable key of an operation's arguments, with only the shape, strides and dtype of each tensor."""
     if isinstance(value, torch.Tensor):
         return value.shape, value.stride(), value.dtype
     return tuple(map(_signature, value)) if isinstance(value, list | tuple) else (type(value), value)
@@ -127,6 +128,10 @@ class KernelRecorder(TorchDispatchMode):
     def __torch_dispatch__(
         self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
+        """Record each operation that torch dispatches, without counting the recorder's own Python calls.
+
+        Operations on DTensors and functional collectives are first broken down into the plain ones that they run.
+        """
         if DTensor in types:
             self._trace.host_calls += not self._is_muted
             return NotImplemented  # it comes back with the local tensors
@@ -168,6 +173,7 @@ class KernelRecorder(TorchDispatchMode):
     # -- the device ----------------------------------------------------------------------------------------------
 
     def _on_device(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Record a device operation as a wait, a collective, a kernel or a mere call, and return a dummy result."""
         if name in ("_local_scalar_dense", "equal"):
             self._trace.wait(name)
             return name == "equal" or _made_up(args[0])
@@ -217,6 +223,7 @@ class KernelRecorder(TorchDispatchMode):
     # -- between device and host ---------------------------------------------------------------------------------
 
     def _move(self, tensor: torch.Tensor, target: torch.device, options: Mapping[str, Any]) -> torch.Tensor:
+        """Record a tensor's `.to(target)` between host and device, and return the new tensor."""
         is_asynchronous = options.get("non_blocking", False)
         moved = torch.empty(tensor.shape, dtype=options.get("dtype") or tensor.dtype, device=DEVICE)
         if target.type != DEVICE.type:
@@ -243,12 +250,14 @@ class KernelRecorder(TorchDispatchMode):
     # -- the host ------------------------------------------------------------------------------------------------
 
     def _allocate(self, like: torch.Tensor, *, is_pinned: bool) -> torch.Tensor:
+        """Return a host tensor with the shape and dtype of `like`, and remember if it is to count as pinned."""
         tensor = _on_host(like)
         if is_pinned:
             self._pinned.add(tensor.untyped_storage())
         return tensor
 
     def _on_host(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Count an operation on host tensors and run it, unless they are large. Pinned memory is only pretended."""
         self._trace.host_calls += not self._is_muted
         if name == "is_pinned":
             return args[0].untyped_storage() in self._pinned

@@ -46,6 +46,7 @@ def _rotate(x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
 
 class Block(nn.Module):
     def __init__(self, shape: Shape, recompute: Recompute, layout: Layout) -> None:
+        """Create a transformer block's weights, split as `layout` says, with experts if the shape has any."""
         super().__init__()
         self._head_width = shape.head_width
         self._recompute = recompute
@@ -73,6 +74,7 @@ class Block(nn.Module):
         return checkpoint(self._compute, x, angles, use_reentrant=False, preserve_rng_state=False, **options)
 
     def _compute(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
+        """Apply attention and then the feed-forward network or the experts, with tensor parallelism's exchanges."""
         tensor = self._tensor
         x = x + tensor.scatter(self._attend(tensor.gather(_normalize(x, self.attention_norm)), angles))
         normalized = _normalize(x, self.feed_forward_norm)
@@ -82,6 +84,7 @@ class Block(nn.Module):
         return x + tensor.scatter(_project(silu(_project(whole, self.gate)) * _project(whole, self.up), self.down))
 
     def _attend(self, x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
+        """Apply causal attention with the rotary `angles`; context parallelism gathers all keys and values."""
         query, key, value = (
             _project(x, weight).unflatten(-1, (-1, self._head_width)) for weight in (self.query, self.key, self.value)
         )
@@ -118,6 +121,7 @@ class Llama(nn.Module):
         self.head = layout.tensor.weight(shape.vocabulary, shape.width, cut=0)
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
+        """Launch the kernels and exchanges of a forward pass, and return the loss. Its value means nothing."""
         angles = ids.new_empty((ids.shape[1], 1, self._head_width // 2), dtype=torch.complex64)
         x = self._tensor.scatter(embedding(ids, own_part(self.embeddings)).to(COMPUTED_IN))
         for block in self.blocks:

@@ -42,7 +42,11 @@ class MirroredGroup(Group):
     """A group that records its exchanges, and in which all other workers contribute what this worker does."""
 
     def _exchange(self, name: str, tensor: torch.Tensor | None = None) -> bool:
-        """Record a round of messages; returns whether the tensor is small enough to have contents."""
+        """Record a round of messages, and return whether the tensor is small enough for the caller to compute with.
+
+        A large tensor is recorded as a copy instead. Raises BenchError if the job keeps exchanging without doing
+        anything else.
+        """
         TRACE.block_host(Kind.AGREEMENT, Kind.AGREEMENT)
         kinds = [operation.kind for operation in TRACE.operations[-AGREEMENTS_MAX:]]
         if kinds.count(Kind.AGREEMENT) == AGREEMENTS_MAX:
@@ -62,6 +66,7 @@ class MirroredGroup(Group):
             torch.mul(x, self.size, out=x if out is None else out)
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Record the exchange, and fill every worker's part of `out` with this worker's `x`, unless `out` is large."""
         if self._exchange("all_gather", out):
             for (start, stop), *_ in filter(None, spans or equal_spans(out.numel(), self.size)):
                 size = min(stop - start, x.numel())
@@ -178,7 +183,10 @@ def _weighed_bytes(weighing: in_torch.Weighing) -> int:
 
 
 def install(setup: Setup, recorder: KernelRecorder) -> None:
-    """Patch the product for good, so that this process runs as rank 0 among the setup's mirrored workers."""
+    """Patch the product for good, so that this process runs as rank 0 of the setup's workers, without the others.
+
+    The others are mirrored: each seems to answer what this worker says.
+    """
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
     replace(device, "choose", lambda *_: DEVICE)
     replace(mesh, "Group", MirroredGroup)

@@ -32,6 +32,7 @@ class Mixture(nn.Module):
         self.experts = Experts(shape, layout.experts)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """Route each token to its top experts, and return the sum of their outputs, weighted by the router's scores."""
         tokens = x.flatten(0, 1)
         scores = linear(tokens.float(), own_part(self.router).float()).softmax(-1)
         shares, chosen = scores.topk(self._num_chosen)

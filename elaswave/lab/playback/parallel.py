@@ -84,6 +84,7 @@ class Axis:
             dist.all_reduce(x, group=self._group)
 
     def _exchange(self, x: torch.Tensor, there: Callable[..., Any], back: Callable[..., Any]) -> torch.Tensor:
+        """Apply the collective `there` to `x`, and `back` to its gradient; without a group, return `x` as it is."""
         if self._group is None:
             return x
         return _Exchange.apply(x, partial(there, self._group), partial(back, self._group))
@@ -117,6 +118,8 @@ class Layout:
 
     @classmethod
     def of(cls, setup: Setup) -> Self:
+        """Create the device meshes for a setup's sharding and its tensor, context and expert parallelism."""
+
         def mesh_of(**sizes: int) -> DeviceMesh:
             return dist.init_device_mesh(DEVICE.type, (*sizes.values(),), mesh_dim_names=(*sizes,))
 

@@ -86,6 +86,7 @@ def _transfers_s(operation: Operation, setup: Setup, speeds: Speeds) -> tuple[fl
 
 
 def _resource_of(operation: Operation, setup: Setup) -> str:
+    """Return the hardware that an operation occupies, on which operations of different streams take turns."""
     resource = RESOURCES.get(operation.kind, "host")
     return NETWORK if resource == LINKS and _far_share(operation, setup) else resource
 
@@ -175,7 +176,11 @@ class _Device:
 
 
 def play(operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> Played:
-    """Time the step between the last two marks; the steps before leave their copies and exchanges under way."""
+    """Play a trace back at these speeds, and return the times and counts of its last complete step.
+
+    That step lies between the last two marks of `Kind.STEP`. Earlier steps are played too, as their copies and
+    exchanges may still be under way.
+    """
     device = _Device(operations, setup, speeds)
     host_s = 0.0
     for index, operation in enumerate(operations):
@@ -191,6 +196,10 @@ def play(operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> Playe
 
 
 def _summary(step: Sequence[tuple[Operation, float]], last_mark: Operation, step_s: float, speeds: Speeds) -> Played:
+    """Add up the times and counts of a played step, given as (operation, seconds) pairs.
+
+    `last_mark` ends the step, and carries the host's calls since its last operation.
+    """
     issued = [*(operation for operation, _ in step), last_mark]
     counts = Counter(operation.kind for operation, _ in step)
     seconds_by_name = defaultdict[str, float](float)

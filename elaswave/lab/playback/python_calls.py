@@ -33,6 +33,7 @@ def count_calls(trace: Trace) -> None:
 
 @contextmanager
 def uncounted() -> Iterator[None]:
+    """Suspend `count_calls` within this context, for Python code that a real job would not run in this way."""
     counter = sys.getprofile()
     sys.setprofile(None)
     try:

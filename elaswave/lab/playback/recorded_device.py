@@ -142,6 +142,7 @@ class Nccl:
         TRACE.host_calls += 1
 
     def _end_coalescing(self) -> Event:
+        """Record all receives since `_start_coalescing` as one exchange, and return its work handle."""
         senders = [rank for rank, _ in self._receives]
         return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._receives), senders)
 
@@ -203,7 +204,7 @@ def replace(owner: object, name: str, value: object) -> None:
 
 
 def _take_for_a_gpu() -> None:
-    """Let torch choose the kernels of a GPU for the device, and train on it."""
+    """Patch torch to treat the "meta" device as a GPU: use foreach and fused kernels, and let FSDP2 train on it."""
     for module in ("torch.utils._foreach_utils", "torch.optim.optimizer"):
         for name in ("_get_foreach_kernels_supported_devices", "_get_fused_kernels_supported_devices"):
             replace(import_module(module), name, _returning([DEVICE.type]))

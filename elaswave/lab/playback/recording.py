@@ -49,6 +49,7 @@ def _model_and_optimizer(setup: Setup) -> tuple[Llama, torch.optim.Optimizer]:
 
 
 def _shard(model: Any, layout: Layout) -> None:
+    """Shard the model block by block with FSDP2; under expert parallelism, the experts on a mesh of their own."""
     policy = fsdp.MixedPrecisionPolicy(param_dtype=COMPUTED_IN, reduce_dtype=torch.float32)
     with_experts = [(block, block.mixture.experts) for block in model.blocks if layout.experts.size > 1]
     for _, experts in with_experts:
@@ -103,6 +104,7 @@ class ModelledDdp:
             parameter.register_post_accumulate_grad_hook(self._note_gradient)
 
     def _note_gradient(self, parameter: torch.Tensor) -> None:
+        """Count a gradient; in a step's last batch, record its copy into a bucket, and a full bucket's all-reduce."""
         self._accumulated = (self._accumulated + 1) % self._in_step
         is_last = self._accumulated == 0
         if not is_last and self._accumulated <= self._before_last_batch:
@@ -127,6 +129,7 @@ def _mark_step() -> None:
 
 
 def _record_plain(setup: Setup) -> None:
+    """Record the steps of the baseline without ElasWave, FSDP2 or modelled DDP, as rank 0 of a fake process group."""
     store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
     dist.init_process_group("fake", store=store, rank=0, world_size=setup.workers)
     model, optimizer = _model_and_optimizer(setup)
@@ -143,6 +146,7 @@ def _record_plain(setup: Setup) -> None:
 
 
 def _record_job(setup: Setup, numerics: str, recorder: KernelRecorder) -> None:
+    """Record the steps of an ElasWave job with these numerics as its rank 0, and end by raising `Recorded`."""
     import_module(MIRROR).install(setup, recorder)
     settings = [f"--training.numerics={numerics}", f"--snapshot.copies={setup.copies}", "--run.progress=false"]
     job = elaswave.join(elaswave.load_config(None, [*settings, "--elasticity.collectives=nccl"])).__enter__()
@@ -176,6 +180,7 @@ def _record_and_play(setup: Setup, conditions: Mapping[str, Speeds], contender: 
 
 
 def main() -> None:
+    """Record and play each contender of the JSON argument in a fork of its own, and print the figures as JSON."""
     order = json.loads(sys.argv[1])
     setup = Setup(**order["setup"] | {"recompute": Recompute(order["setup"]["recompute"])})
     conditions = {condition: Speeds(**speeds) for condition, speeds in order["conditions"].items()}

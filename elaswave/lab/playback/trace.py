@@ -111,6 +111,7 @@ class Trace:
         self._append(kind, name, [], num_bytes)
 
     def _append(self, kind: Kind, name: str, after: list[int], *work: Any) -> None:
+        """Append an operation with the calls counted since the last one. `work` has its fields from `num_bytes` on."""
         self.operations.append(Operation(kind, name, self.stream, (*after,), self.host_calls, self.python_calls, *work))
         self.host_calls = 0
         self.python_calls = 0
