@@ -132,6 +132,7 @@ class ControlPlane:
     """The membership of a simulated job: all nodes as the primary sees them, and the newest view."""
 
     def __init__(self, cluster: Cluster, min_workers: int) -> None:
+        """Start with all the cluster's nodes live and a worker on every rank, and form the first view."""
         self._cluster = cluster
         size = cluster.per_node
         self._born = [0] * cluster.ranks
@@ -172,6 +173,10 @@ class ControlPlane:
         return self._next(now_s)
 
     def _next(self, now_s: float) -> View:
+        """Let the product's membership form the next view from the nodes' reports, adopt it, and return it.
+
+        Raises ElasWaveError if it forms none.
+        """
         view, reason = next_view(now_s, self._state)
         if view is None:
             raise ElasWaveError(f"no view at {now_s:.3f} s: {reason}")
@@ -185,6 +190,7 @@ class ControlPlane:
         return view
 
     def _name(self, rank: int) -> str:
+        """Return the id of a rank's present worker, which changes with every replacement."""
         return f"{rank:06x}{self._born[rank]:06x}"
 
     def _record(self, rank: int) -> WorkerRecord:
@@ -213,7 +219,10 @@ class Moment:
 def moments(
     cluster: Cluster, min_workers: int, copies: int, happenings: Sequence[Failure], hours: float, timeouts: Timeouts
 ) -> Iterator[Moment]:
-    """Yield each change that the failures and their repairs cause, with the views of the production membership.
+    """Yield each change of the live or slow workers that the failures in `happenings` and their repairs cause.
+
+    The product's membership decides who is a member. `copies` is the number of snapshots of each shard, which decides
+    whether a failure destroys state.
 
     Repairs after the end of the `hours` are left out.
     """

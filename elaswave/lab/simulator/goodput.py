@@ -164,9 +164,9 @@ def live(
 
 
 def _fixed_size(cluster: Cluster, job: SimulatedJob, spot: SpotCapacity) -> Account:
-    """Return the account of a job of the best fixed size, which restarts whenever it has enough workers again.
+    """Return the account of the baseline on spot capacity: a job that is not elastic, at its best fixed size.
 
-    Each of its workers does as much as in the full grid.
+    That job restarts whenever it has enough workers again. Each of its workers does as much as in the full grid.
     """
     capacity = [(seconds, int(alive.sum())) for seconds, alive in spot.periods(cluster)]
     restart_s = COSTS["restart"].change_s
@@ -187,6 +187,10 @@ class _Life:
     def __init__(
         self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: Periods, unit_s: float
     ) -> None:
+        """Prepare the run of the policy `name`; `enter` starts it.
+
+        `periods` gives step times in units of the layers' costs, and `unit_s` is the seconds of one such unit.
+        """
         self.account = Account()
         self._name = name
         self._costs = costs
@@ -258,6 +262,7 @@ class _Life:
         self._stop(moment.noticed_s + change_s if moment.alive.any() else 0.0, moment.alive, moment.slow)
 
     def _stop(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
+        """Account for a pause of `pause_s` seconds, and then resume work with these live and slow workers."""
         self.account.stopped_s += pause_s
         self.enter(self._from_s + pause_s, alive, slow)
 

@@ -50,7 +50,11 @@ def throughput(plan: Plan, config: Config, profile: Profile, *, staggered: bool 
 
 
 def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: Sequence[float]) -> list[float]:
-    """Return the time at which each member ends its operations, if the members start at the times `begins`."""
+    """Return the time at which each member ends its operations, if the members start at the times `begins`.
+
+    An operation waits for its input from the neighbouring stage, which arrives `message` after it was computed. `total`
+    has the cumulative costs of the layers, from 0.
+    """
     legs = {task.micro_batch: len(task.legs) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}

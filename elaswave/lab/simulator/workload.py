@@ -53,7 +53,7 @@ class ScalePlan:
     reason: str
 
     def legs(self, micro_batch: int) -> tuple[tuple[int, int, int], ...]:
-        """Return the legs of a micro-batch as (rank, start, stop), in order of layers."""
+        """Return which rank computes which layers of a micro-batch, as (rank, start, stop) in order of layers."""
         position = self.cuts.position(micro_batch)
         members = self.members
         way = path_through(self.cuts.of(position), len(members))
@@ -76,10 +76,11 @@ def plan_at_scale(
     use_fluid: bool = True,
     dvfs: ClockOptions | None = None,
 ) -> ScalePlan:
-    """Plan for the ranks that are alive, (ranks,) bool; rank r belongs to stage r % P.
+    """Divide the layers and micro-batches among the live ranks, as `make_plan` does, but fast for a million of them.
 
-    Cuts that differ per micro-batch are used if the busiest member then has less work. `make_plan` simulates the
-    pipeline to decide this, which would take too long for a million members.
+    `alive` is (ranks,) bool, and rank r belongs to stage r % `num_stages`. With `use_fluid`, stage boundaries differ by
+    micro-batch if the busiest member then has less work; `make_plan` simulates the pipeline to decide this, which would
+    take too long here. With `dvfs`, clocks are chosen, too.
     """
     members = tuple(np.flatnonzero(alive[stage::num_stages]) * num_stages + stage for stage in range(num_stages))
     counts = np.array([len(ranks) for ranks in members], np.int64)
@@ -112,7 +113,10 @@ def plan_at_scale(
 
 
 def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int) -> Cuts:
-    """Return the same per-micro-batch cuts as the planner's `plan.fluid_cuts`, with equal cuts grouped."""
+    """Return stage boundaries that differ by micro-batch, so that on average each stage's work fits its capacity.
+
+    They are the cuts of the planner's `plan.fluid_cuts`, with equal cuts grouped.
+    """
     low, num_high = fractions(costs, capacities, num_micro_batches)
     begins = np.array(sorted({0, *num_high.tolist()} - {num_micro_batches}), np.int64)
     return Cuts(bounds=low + (begins[:, None] < num_high), begins=np.append(begins, num_micro_batches))
@@ -120,6 +124,8 @@ def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_ba
 
 def loads_of(cuts: Cuts, costs: Sequence[float], counts: np.ndarray) -> np.ndarray:
     """Return the work of each stage's busiest member in a step, (P,), in units of the costs.
+
+    `counts` has the number of members of each of the P stages.
 
     Of the positions below x, member j of n has x // n, and one more if j < x % n. So the work of a stage's members
     changes only at those remainders of the positions where the cuts change.
@@ -279,9 +285,10 @@ def _slowest(costs: Sequence[float], depth: int) -> float:
 
 
 def _templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
-    """Return when the last pipeline ends, if each micro-batch goes to the pipeline that would end first with it.
+    """Return the time of a step that pipelines of different depths share, as in Oobleck.
 
-    `pipelines` maps a depth to the number of pipelines of that depth.
+    Each micro-batch goes to the pipeline that would end first with it. `pipelines` maps a depth to the number of
+    pipelines of that depth.
     """
     rows = [
         (PASSES * _slowest(work.profile.costs, depth), work.filling(depth, work.schedule), count)
