@@ -207,6 +207,10 @@ class Kept:
             self._load_object(kept_object, state)
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
+        """Call an object's `load_state_dict`, and tolerate a model's complaint if it has that state afterwards.
+
+        Otherwise the complaint is raised as UnloadableState.
+        """
         try:
             kept_object.load_state_dict(state)
         except RuntimeError as error:
@@ -296,7 +300,10 @@ class Kept:
         return {name: tuple(parameter.shape) for name, parameter in self.module_parameters().items()}
 
     def training_identity(self) -> dict[str, str]:
-        """Return the optimizer options and parameter shapes that identify this training, as texts by name."""
+        """Return the optimizer options and parameter shapes that identify this training, as texts by name.
+
+        They become part of the job's identity, which all workers must share.
+        """
         identity = dict[str, str]()
         for number, optimizer in enumerate(self.optimizers):
             texts = option_texts(optimizer)
@@ -318,7 +325,10 @@ class Kept:
         return digests
 
     def add_digests(self, digests: Digests) -> None:
-        """Add a digest of what `digest` leaves out: parameters of optimizers alone, and further bits of float64."""
+        """Add to `digests` what `digest` leaves out, so that workers can compare that, too.
+
+        That is the parameters that belong to no model, and the full precision of 64-bit parameters.
+        """
         for name, parameter in self._digested_apart.items():
             digests.add(LOOSE, ((0, flat(parameter).numel()),), {name: flat(parameter)})
 
@@ -332,9 +342,9 @@ class Kept:
         return {name: 2 * results.get(name, 0) + parameter.requires_grad for name, parameter in named.items()}
 
     def begin_loop(self) -> None:
-        """Record the setup (see `SETUP_KINDS`) at the start of a loop.
+        """Record at a loop's start which parameters are trained, how optimizers group them, and the buffers.
 
-        What the code of the steps changes in it belongs to the state.
+        What the code of the steps changes in this setup (see `SETUP_KINDS`) belongs to the state.
         """
         setup = self._setup(self.named_parameters())
         wide_dtypes = (torch.float64, torch.complex128)
@@ -359,12 +369,15 @@ class Kept:
         self._changed_setup |= {key for key in self._setup(self.named_parameters()) if key[0] == BUFFERS}
 
     def _differing_setup(self, setup: Mapping[SetupKey, Any]) -> set[SetupKey]:
-        """Return the keys of the setup whose values have changed since the loop began."""
+        """Return the keys of those entries of a `_setup` result that have changed since the loop began."""
         at_start = self._setup_at_loop_start
         return {key for key, value in setup.items() if key in at_start and at_start[key] != value}
 
     def _setup(self, named: Mapping[str, nn.Parameter]) -> dict[SetupKey, Any]:
-        """Return which parameters are trained, how optimizers group them, and which buffers there are."""
+        """Return the setup: which parameters are trained, how optimizers group them, and which buffers there are.
+
+        It is compared with that of the loop's start, to find what the steps have changed. `named` has all parameters.
+        """
         names = dict(zip(map(id, named.values()), named, strict=True))
         setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for name, parameter in named.items()}
         for number, optimizer in enumerate(self.optimizers):
@@ -422,6 +435,7 @@ class Kept:
 
 
 def _has_state(own_state: Mapping[str, Any], state: Mapping[str, Any]) -> bool:
+    """Return whether a model's `own_state` has the same keys as `state`, and bit for bit the same tensors."""
     return own_state.keys() == state.keys() and all(_is_same_tensor(own_state[key], state[key]) for key in state)
 
 
@@ -464,7 +478,10 @@ def _parameter_named(named: Mapping[str, nn.Parameter], name: str) -> nn.Paramet
 
 
 def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None:
-    """Distribute parameters over groups; their settings follow with the optimizer's own state."""
+    """Give an optimizer these groups of parameters, adding or removing groups as needed.
+
+    The groups' options, such as learning rates, come later with the optimizer's own state.
+    """
     del optimizer.param_groups[len(groups) :]
     for group, wanted in zip(optimizer.param_groups, groups, strict=False):
         group["params"][:] = wanted
@@ -473,7 +490,10 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
 
 
 def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
-    """Refuse modules that can't be trained batch by batch, by name."""
+    """Raise NotElastic for a model whose batches a worker can't compute by itself, and name the offending part.
+
+    `takes_sharded`: the engine accepts sharded parameters.
+    """
     for name, layer in module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm):
             raise NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")

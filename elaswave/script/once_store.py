@@ -102,7 +102,9 @@ class OnceStore:
         It is a new copy in both cases: the first computation must not get other strides or types than later ones.
 
         Args:
+            span: the steps that need the result; it is dropped after them.
             step: the present step.
+            device: where those tensors go that were on an accelerator.
             saved: a folder that `save` has written, where the result may be.
         """
         self._unwritten = {key: data for key, data in self._unwritten.items() if not key[0].is_over(step)}
@@ -157,6 +159,7 @@ class OnceStore:
             worker_log.warning(text)
 
     def _spans(self) -> dict[Span, Path]:
+        """Return the folders of kept results that exist on disk, by the range of steps that needs them."""
         if self._folder is None or not self._folder.is_dir():
             return {}
         matches = [SPAN_NAME.fullmatch(name) for name in os.listdir(self._folder)]

@@ -28,7 +28,7 @@ class _Obstacle(Exception):
 def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
     """Return why a parameter's update may depend on more than its own gradient and state; empty if it doesn't.
 
-    This is tested on small parameters.
+    With such a reason, the optimizer's state isn't divided among the workers. This is tested on small parameters.
     """
 
     def moved(*, loud: bool) -> tuple[list[Any], str]:
@@ -60,6 +60,8 @@ def why_not_alone(optimizer: torch.optim.Optimizer) -> str:
 def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
     """Return whether the update of a parameter's row depends only on that row; bit for bit if `exactly`.
 
+    If so, each worker can step its local shard by itself.
+
     This is tested on small parameters. Kernels may round the elements behind their last whole vector differently, in
     few of them. So many elements are stepped both within one tensor, and in rows that are shorter than a vector,
     beside a row with huge gradients.
@@ -74,6 +76,7 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
         random = torch.Generator().manual_seed(0)
 
         def drawn() -> list[list[torch.Tensor]]:
+            """Draw random values for each parameter, split into parts; a split one gets a further, huge part."""
             values = [torch.randn(shape, generator=random, device=CPU) for shape in shapes]
             placed = [whole.to(like.device, dtype) for whole, like in zip(values, likes, strict=True)]
             split = [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
@@ -137,6 +140,7 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
 
 
 def _describe(error: Exception) -> str:
+    """Return the error of a failed trial as the reason why the optimizer's state can't be divided."""
     if isinstance(error, _Obstacle):
         return str(error)
     frame = traceback.extract_tb(error.__traceback__)[-1]
@@ -146,7 +150,11 @@ def _describe(error: Exception) -> str:
 def step_apart(
     optimizer: torch.optim.Optimizer, group: Mapping[str, Any], parameter: nn.Parameter, state: dict[str, Any]
 ) -> dict[str, Any]:
-    """Step another parameter with a group's settings, and return its new state. The optimizer isn't changed."""
+    """Run one optimizer step on a parameter that isn't the optimizer's own, and return its new state.
+
+    The step has the options of `group`, and begins with `state`. The optimizer isn't changed. This shows what state a
+    parameter would get.
+    """
     trial = _stand_in(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
     vars(trial).update(_constants(optimizer))
     trial.state[parameter] = state
@@ -190,7 +198,7 @@ def _constants(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
 
 
 def _stand_in(optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]]) -> torch.optim.Optimizer:
-    """Return a copy of the optimizer for other parameters, without state or hooks."""
+    """Return a copy of the optimizer for a trial, without state or hooks, whose groups have these parameters."""
     trial = copy.copy(optimizer)
     trial.state = defaultdict(dict)
     trial._optimizer_step_pre_hooks = OrderedDict()
@@ -211,7 +219,12 @@ def _stand_in_for(
     examples: Sequence[Sequence[nn.Parameter]],
     parameters: Mapping[nn.Parameter, Sequence[nn.Parameter]],
 ) -> torch.optim.Optimizer:
-    """Return a copy of the optimizer with initial state, in which some `parameters` replace each of the `examples`."""
+    """Return a copy of the optimizer for a trial, with initial state and with small parameters.
+
+    Args:
+        examples: for each group, some of the real parameters; see `_examples`.
+        parameters: for each example, the small parameters that take its place.
+    """
     trial = _stand_in(optimizer, [[other for like in group for other in parameters[like]] for group in examples])
     _construct_state(trial, optimizer, parameters)
     for like, others in parameters.items():
@@ -223,7 +236,11 @@ def _stand_in_for(
 def _construct_state(
     trial: torch.optim.Optimizer, optimizer: torch.optim.Optimizer, parameters: Mapping[Any, Sequence[nn.Parameter]]
 ) -> None:
-    """Give a trial the state that its class makes before the first step. `parameters`: see `_stand_in_for`."""
+    """Give the `trial` copy of an optimizer the state that its class creates before the first step.
+
+    If the class can't be constructed again, the state is modelled on the real optimizer's. `parameters` has, for each
+    real parameter, the trial's parameters that take its place.
+    """
     if not optimizer.state:
         return
     stored = vars(optimizer) | optimizer.defaults
@@ -243,9 +260,9 @@ def _construct_state(
 
 
 def _resized(like: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor of ones for the state of a trial's parameter, in place of `tensor` in the state of `like`.
+    """Return a tensor of ones that stands for `tensor`, a state entry of the real parameter `like`, in a trial.
 
-    It has the sizes of `parameter` where `tensor` has those of `like`.
+    Each size that `tensor` shares with `like` becomes the matching size of the trial's `parameter`.
     """
     sizes = {like.numel(): parameter.numel(), **dict(zip(like.shape, parameter.shape, strict=False)), 1: 1}
     shape = parameter.shape if tensor.shape == like.shape else [sizes.get(size, size) for size in tensor.shape]
@@ -253,6 +270,7 @@ def _resized(like: nn.Parameter, parameter: nn.Parameter, tensor: torch.Tensor) 
 
 
 def _run_steps(trial: torch.optim.Optimizer, gradients: Callable[[], list[torch.Tensor]]) -> None:
+    """Step a trial optimizer three times at `TRIAL_RATE`; `gradients` returns new ones for all its parameters."""
     parameters = [parameter for group in trial.param_groups for parameter in group["params"]]
     for group in trial.param_groups:
         if isinstance(group.get("lr"), float):
