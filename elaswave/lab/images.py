@@ -171,6 +171,7 @@ class Perceptron(_Classifier):
     shape = staticmethod(shapes.perceptron)
 
     def _layer(self, position: int) -> nn.Module:
+        """Build the layer at `position`: the input layer at 0, then the hidden layers, and last the one for logits."""
         config = self._config
         width = self._config.width
         if position > config.layers:

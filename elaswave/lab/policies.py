@@ -28,9 +28,15 @@ Groups = Sequence[Sequence[int]]  # of members
 def assemble(
     before: View | None, view: View, profile: Profile, stages: Groups, teams: Groups, tasks: Sequence[Task], reason: str
 ) -> Plan:
-    """Build a plan from its tasks, in which every member holds the layers that it computes.
+    """Build a rival's plan from its tasks, in which every member holds the layers that it computes.
 
-    A member that computes no leg of any task belongs to no stage.
+    A member that computes no layer of any task is idle, and belongs to no stage.
+
+    Args:
+        before: the previous view, if any; the plan's `reason` begins with what has changed since.
+        stages: the members of each pipeline stage, as indices into the view.
+        teams: the groups of members that compute whole micro-batches among themselves.
+        tasks: for each micro-batch, which member computes which layers.
     """
     held: list[set[int]] = [set() for _ in view.members]
     for member, start, stop in {(leg.member, leg.start, leg.stop) for task in tasks for leg in task.legs}:
@@ -64,9 +70,9 @@ def through(pipelines: Sequence[Pipeline], of_micro_batch: Sequence[int], num_la
 def in_turns(
     config: Config, previous: View | None, view: View, profile: Profile, replicas: Groups, reason: str
 ) -> Plan:
-    """Return a plan in which complete replicas, all with the same cut, take the micro-batches round-robin.
+    """Return a plan in which complete replicas, all with the same layers per stage, take micro-batches round-robin.
 
-    All other members are idle.
+    `replicas` has each replica's members in order of stages. All other members are idle.
     """
     bounds = cut(profile.costs, [1.0] * config.parallelism.stages)
     turns = [i % len(replicas) for i in range(config.micro_batches)]
@@ -129,7 +135,8 @@ def _normalised(ranks: Sequence[int], depth: int, replicas: int) -> list[dict[in
 def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_batches: int) -> tuple[Task, ...]:
     """Return the tasks of a step in which micro-batch i goes through replica i modulo the number of replicas.
 
-    Where that replica lacks a stage's worker, the least loaded worker of that stage stands in.
+    Where that replica lacks a stage's worker, the least loaded worker of that stage stands in. `grid` has each stage's
+    members by replica, and `bounds` the layers at which stages begin and end.
     """
     replicas = 1 + max(replica for row in grid for replica in row)
     loads = [{member: len(range(r, num_micro_batches, replicas)) for r, member in row.items()} for row in grid]
@@ -194,9 +201,10 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
 
 
 def _instantiations(left: list[int], workers: int, templates: Container[int]) -> list[list[int]]:
-    """Return the possible lists of pipeline sizes, such that every size has a template.
+    """Return Oobleck's choices of pipeline sizes after failures, each a list with the workers of every pipeline.
 
-    The pipelines stay as the failures `left` them, or borrow workers; if neither fits, they are merged.
+    `left` has the survivors of each pipeline, and `templates` the sizes that the model fits into. Pipelines keep their
+    survivors, or share all `workers` evenly; if neither fits, they are merged into fewer pipelines.
     """
     for pipelines in range(len(left), 0, -1):
         sizes = [left, _even(workers, pipelines)] if pipelines == len(left) else [_even(workers, pipelines)]

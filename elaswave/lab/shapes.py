@@ -18,6 +18,7 @@ def check_image(config: Model) -> None:
 
 
 def mixer(config: Model) -> Profile:
+    """Return the MLP-Mixer's profile for the planner: each layer's multiplications per image, and its parameters."""
     check_image(config)
     width = config.width
     patch = config.patch**2
@@ -33,6 +34,7 @@ def mixer(config: Model) -> Profile:
 
 
 def perceptron(config: Model, *, biases: bool = True) -> Profile:
+    """Return the perceptron's profile for the planner: each layer's multiplications per image, and its parameters."""
     width = config.width
     costs = [config.sequence_length * width, *[width**2] * config.layers, width * config.classes]
     outputs = [width] * (config.layers + 1) + [config.classes]
