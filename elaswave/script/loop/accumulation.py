@@ -42,7 +42,10 @@ class UnusedGradients:
         self._was_suspect = False  # the last update has followed unused steps
 
     def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
-        """Return the smallest dense, unsharded gradient from before the loop, and a copy of it; or None."""
+        """Return the smallest dense, unsharded gradient from before the loop, and a copy of it; or None.
+
+        `note_update` compares the two, to notice a script that still writes to its old gradient tensors.
+        """
         gradients = [parameter.grad for parameter in self._kept.parameters() if parameter.grad is not None]
         dense = [gradient for gradient in gradients if not is_sharded(gradient) and not gradient.is_sparse]
         smallest = min(dense, key=torch.numel, default=None)
@@ -68,6 +71,7 @@ class UnusedGradients:
             raise NotElastic("optimizer.step()", f"step {self._member.step + 1}", reason, remedy)
 
     def note_commit(self, step: int, *, is_finite: bool) -> None:
+        """Record for `check` whether a committed step had finite gradients, and whether an optimizer stepped in it."""
         self._committed = Committed(step, is_finite, self._is_updated)
         self._is_updated = False
 

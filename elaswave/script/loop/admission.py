@@ -119,7 +119,10 @@ class Admission:
         return True
 
     def meet_replacements(self, limit_s: float) -> None:
-        """Meet the replacements of the ranks that the survivors wait for, if they are ready within the limit."""
+        """Meet the replacements of missing ranks, if they finish their replay within the limit; else poll briefly.
+
+        The survivors call this again and again while they wait for those ranks.
+        """
         if not self._welcome_within(limit_s):
             wait_a_moment(self._loop)
 
@@ -158,7 +161,10 @@ class Admission:
         return not self._not_ready()
 
     def welcome(self) -> None:
-        """Meet the new members, all of which are ready."""
+        """Tell the new members to come, and give them the journal's lines that they lack, or else the state.
+
+        The members with the state call this once all new ones have signalled that they are ready. Collective.
+        """
         with self._member.phase(Phase.MIGRATE, {}):
             if self._workers.is_first:
                 world = self._member.world()
@@ -231,7 +237,10 @@ class Admission:
     # -- both sides --------------------------------------------------------------------------------------------
 
     def _meet(self, *, can_join: bool) -> None:
-        """Give new members the lines of the journal that they lack, or the state if they lack none. Collective."""
+        """Give new members the lines of the journal that they lack, or the state if they lack none. Collective.
+
+        `can_join`: this is a new member whose script is at a place where it can take the state.
+        """
         replay = self._loop.replay
         ranks = self._loop.ranks
         world = self._member.world()
@@ -312,9 +321,10 @@ class Admission:
         return sent
 
     def _lend_state(self, peers: Sequence[int]) -> None:
-        """Send the state of the kept objects and the ranks' variables to replacements at the safe point.
+        """Send the kept objects' state and the ranks' variables to replacements whose replay is at the safe point.
 
-        They go on from there without the others.
+        That is the last place at which all ranks have left their variables with their neighbours. The replacements go
+        on from there without the others.
         """
         kept = self._loop.kept
         world = self._member.world()
@@ -348,7 +358,10 @@ class Admission:
             loop.ranks.snapshots.share_again()
 
     def _pass_lines(self, first_line: int, stop_line: int, *, is_resuming: bool = False) -> None:
-        """Broadcast a range of the journal's lines from the source to the new members."""
+        """Broadcast a range of the journal's lines from the first worker to the new members, for their replay.
+
+        `is_resuming`: the lines are those of the checkpoint that the run resumes from.
+        """
         replay = self._loop.replay
         own_excerpt = replay.journal.excerpt(first_line, stop_line) if self._workers.is_first else None
         excerpt = states.broadcast(self._member.world(), own_excerpt, self._source())
@@ -377,7 +390,11 @@ class Admission:
             self._pass_lines(fewest_lines, lines[source], is_resuming=resuming[source])
 
     def _admit(self, joining: Sequence[int], *, compares_scripts: bool, compares_data: bool) -> None:
-        """Give the state to new members that have replayed all steps."""
+        """Give the state to new members that have replayed all steps, and make them active. Collective.
+
+        `joining` has their numbers in the group of all members. With `compares_scripts` they also get the script's
+        variables that differ from the others'. With `compares_data`, one that has other data isn't admitted.
+        """
         loop = self._loop
         workers = self._workers
         world = self._member.world()
@@ -456,7 +473,8 @@ class Admission:
     def _pass_checks(self, joining: Sequence[int], *, is_late: bool) -> None:
         """Send the joining members the state of the checks for wrong results, and of the replay's checks.
 
-        Others check the first batches of late workers, so these needn't compute one twice if they can compute alone.
+        `is_late`: they join a job that has committed steps already. Others check the first batches of such workers, so
+        these needn't compute one twice if they can compute alone.
         """
         loop = self._loop
         referee = loop.rechecks.referee

@@ -45,6 +45,7 @@ class BatchAssignment:
         self._redistributed: tuple[int, Computed] = -1, ()
 
     def begin(self, batches: int) -> None:
+        """Start a pass over so many batches, of which none is computed yet."""
         self.all_batches = range(batches)
         self.num_fillers = 0
         self.counts = True
@@ -65,7 +66,10 @@ class BatchAssignment:
         self.begin(0)
 
     def own_batches(self) -> Iterator[bool]:
-        """Set `current` to each of this worker's batches and fillers, and yield whether it is the last that counts."""
+        """Set `current` to each batch that this worker has left, and yield whether it is the last that counts.
+
+        The fillers come last: they only give each rank a batch in the last round, and count as nothing.
+        """
         while missing := self.missing():
             self.current = missing[0]
             self.counts = True
@@ -77,6 +81,7 @@ class BatchAssignment:
             self._filled.add(number)
 
     def _missing_fillers(self) -> list[int]:
+        """Return the numbers of the filler batches, which only complete the last round, that this worker has left."""
         size = len(self.all_batches)
         planned = self.even_share(size + self.num_fillers) if self.num_fillers else ()
         return [number for number in planned if number >= size and number not in self._filled]
@@ -113,7 +118,10 @@ class BatchAssignment:
         return 0
 
     def place_of(self, number: int) -> int:
-        """Return the index of this worker's piece of a batch, among the pieces of all batches."""
+        """Return the sort key of this worker's result for a batch, among the results of all workers.
+
+        It is the batch's number, unless a model-parallel group cuts each batch into several `pieces`.
+        """
         return number * self.pieces + self.piece
 
     def even_share(self, batches: int) -> Sequence[int]:
@@ -130,9 +138,10 @@ class BatchAssignment:
         )
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
-        """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind.
+        """Let the batches that no member has computed be divided anew, after the members have changed.
 
-        A worker that is behind has not begun the pass, and doesn't know its size yet: so `missing` works out its share.
+        `reports` has, by worker id, the batches that each has computed, or None for a worker that has not begun the
+        pass. Such a worker doesn't know the size of the pass yet, so `missing` works out the shares later.
         """
         computed = tuple((worker_id, frozenset(done or ())) for worker_id, done in reports.items())
         self._redistributed = self._workers.agreements, computed if any(done for _, done in computed) else ()
@@ -140,9 +149,10 @@ class BatchAssignment:
 
 @lru_cache(maxsize=1)
 def share_of_rest(own_id: str, computed: Computed, num_batches: int, num_ranks: int) -> list[int]:
-    """Return the batches that a worker has still to compute after a redistribution.
+    """Return the batches that a worker has still to compute after a failure, given what each has `computed`.
 
-    It finishes the ranks that it has begun. Each other rank goes to the worker that has the fewest.
+    Batch `n` belongs to rank `n % num_ranks`. A worker finishes the ranks that it has begun, and each other rank goes
+    to the worker that has the fewest.
     """
     begun = {worker_id: {number % num_ranks for number in done} for worker_id, done in computed}
     counts = {worker_id: len(ranks) for worker_id, ranks in begun.items()}

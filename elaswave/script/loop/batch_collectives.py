@@ -79,7 +79,10 @@ class BatchCollectives:
 
     @property
     def row_size(self) -> int:
-        """The number of batches in a row of which the script sees only one; see `Script.begin_pass`."""
+        """The number of consecutive batches of which the script's variables show only one; see `Script.begin_pass`.
+
+        It is the world size if the script's own code calls collectives in batches, and otherwise 1.
+        """
         return self.size if self._are_of_script else 1
 
     @contextmanager
@@ -145,7 +148,10 @@ class BatchCollectives:
             self._knowledge |= knowledge
 
     def end_pass(self) -> None:
-        """Forget the calls of a finished pass, and keep its results as the guesses of the next."""
+        """Forget the calls of a finished pass, and keep its results as the next pass's guesses.
+
+        A guess answers a collective for which the other ranks' values aren't known yet.
+        """
         self._forget_calls()
         self._doubt_results()
         self._is_repeated = False
@@ -160,7 +166,7 @@ class BatchCollectives:
         this_worker.guessed_call = ""
 
     def _doubt_results(self) -> None:
-        """Turn all known results into guesses."""
+        """Mark all known results of collectives as uncertain, so that they serve only as guesses to be checked."""
         self._knowledge = {place: Knowledge(known.results) for place, known in self._knowledge.items()}
 
     # -- a call ------------------------------------------------------------------------------------------------
@@ -175,9 +181,10 @@ class BatchCollectives:
         self._has_script_called = True
 
     def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
-        """Return the values of all ranks for a collective, which are guesses if they can't be exchanged now.
+        """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
 
-        Returns None if the call is no part of a batch's work, and the others can't answer it.
+        `call` begins with the collective's name, and `value` is this rank's part. Returns None if the call is no part
+        of a batch's work, and the others can't answer it.
         """
         batch = self._batch
         if batch is None:
@@ -208,7 +215,11 @@ class BatchCollectives:
         return self._knowledge.get(place, Knowledge())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
-        """Return whether every rank has a worker that comes to the same call. Real ranks wait for a missing one."""
+        """Return whether a collective of this batch can be exchanged now, so that no guess is needed.
+
+        For that, each of the `size` ranks needs a worker that comes to the same call. Real ranks wait for a missing
+        one.
+        """
         loop = self._loop
         assignment = loop.assignment
         if batch.has_begun and not batch.is_own:
@@ -257,9 +268,10 @@ class BatchCollectives:
         return [size, self._has_script_called, has_guesses, self._has_results] if size else None
 
     def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
-        """Check the guesses of this pass, and return what the next pass knows if one is needed; otherwise None.
+        """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
 
-        Collective; raises PeerLost.
+        Returns what is known for a further pass if the batches must be computed again; otherwise None. Collective;
+        raises PeerLost.
         """
         if not any(reports):
             return None
@@ -322,6 +334,7 @@ class BatchCollectives:
         return [[*place, *result] for place, results in settled for result in results]
 
     def adopt_log(self, log: Sequence[Any]) -> None:
+        """Replace the known results of this pass's collectives by those of another worker's `log`."""
         self._knowledge = {}
         for number, precedes_batch, name, values in log:
             place = Place(number, precedes_batch)
@@ -329,5 +342,8 @@ class BatchCollectives:
 
 
 def have_all_results(reports: Sequence[Any]) -> bool:
-    """Return whether batches that were repeated for a check had the true values of other ranks, if they needed any."""
+    """Return whether batches that were repeated for a check had the true values of other ranks, if they needed any.
+
+    `reports` has each worker's `BatchCollectives.report`.
+    """
     return all(report[-1] for report in reports if report)

@@ -124,7 +124,10 @@ class Boundaries:
             self._has_started_training = True
 
     def begin_loop(self, begin: Callable[[], None]) -> None:
-        """Call `begin`; in a later unsharded training only the first worker does, and the others get its state."""
+        """Call `begin`, which sets the state that a loop starts with.
+
+        In a later training of an unsharded model only the first worker calls it, and the others get its state.
+        """
         if not self._begins_later_training:
             begin()
             return
@@ -134,6 +137,7 @@ class Boundaries:
         has_begun = False
 
         def begin_and_send() -> None:
+            """Begin the loop on the first worker, once, and broadcast its state. It is repeated after a failure."""
             nonlocal has_begun
             if workers.is_first and not has_begun:
                 self._start_training()
@@ -184,7 +188,13 @@ class Boundaries:
         self.is_one_ahead = False
 
     def _until_agreed(self, activity: str, decide: Callable[[bool], bool], *, is_last: bool = False) -> None:
-        """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
+        """Exchange the workers' reports and call `decide`, again and again until that returns true. Collective.
+
+        Args:
+            activity: what this worker does, for the error if the others are elsewhere in their scripts.
+            decide: gets whether all new members are ready to join, and returns whether the workers can go on.
+            is_last: this follows the last step of a loop.
+        """
         while True:
             self._loop.ranks.wait()
             if self.is_between_steps:
@@ -399,11 +409,16 @@ class Boundaries:
         note_finished(member, is_early=is_early)
 
     def _missing_ranks(self) -> list[int]:
+        """Return the ranks of the script's world that have no worker with the state, for messages."""
         assert self._member.view is not None
         present = {*map(self._member.view.rank_of, self._workers.ids)}
         return [rank for rank in range(self._loop.corrections.workers) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
+        """Write the training's last checkpoint, and return whether no member has failed before all were done.
+
+        If the job still lacks its main worker, it may restart first. This is a `decide` for `_until_agreed`.
+        """
         if self._awaits_main:
             main_restart.between_steps(self._loop)
         checkpoints.save_last(self._loop)

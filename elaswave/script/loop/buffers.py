@@ -90,6 +90,11 @@ class Buffers:
         rules: Mapping[str, str],
         derived: Sequence[nn.Parameter] = (),
     ) -> None:
+        """Sort the buffers by how a step combines its batches' changes, and record their present values.
+
+        `rules` has the script's rules by name pattern. `trained` and `derived` are parameters that an optimizer or the
+        engine changes, and that are therefore not treated like buffers.
+        """
         self._modules = modules
         self._embeddings = RenormalizedEmbeddings(modules)
         self._updated_parameters = ForwardUpdatedParameters(
@@ -117,6 +122,10 @@ class Buffers:
         self.begin()
 
     def _has_changed(self, index: int) -> bool:
+        """Return whether a buffer was replaced or written to since its start value was recorded.
+
+        For a large buffer, or one on a device, an unchanged version counter is taken as no change.
+        """
         present = _tensor_of(self._refs[index])
         start_tensor = self._tensors[index]
         start_value = self._start_values[index]
@@ -138,6 +147,7 @@ class Buffers:
         self.discard_batches()
 
     def _note_start_value(self, index: int) -> None:
+        """Record a buffer's present tensor, value and version, as what every batch is to start with."""
         present = _tensor_of(self._refs[index])
         self._tensors[index] = present
         self._start_values[index] = None if present is None else present.detach().clone()
@@ -145,6 +155,7 @@ class Buffers:
         self._large_digests.pop(index, None)
 
     def discard_batches(self) -> None:
+        """Forget what the batches of this pass have done to the buffers, as when they are to be computed again."""
         for statistics in self._statistics:
             statistics.discard_batches()
         self._embeddings.discard_batches()
@@ -166,7 +177,10 @@ class Buffers:
 
     @torch.no_grad()
     def end_batch(self, number: int | None) -> None:
-        """Take the result of a batch, and restore the buffers for the next one; `number` None discards the result."""
+        """Record what a batch has done to the buffers, and restore them for the next batch.
+
+        `number` is the batch's number in its step; with None, its changes are discarded.
+        """
         for statistics in self._statistics:
             statistics.end_batch(counts=number is not None)
         self._embeddings.end_batch(counts=number is not None)
@@ -201,7 +215,10 @@ class Buffers:
     def commit(self, total: torch.Tensor | None, batches: int, first: FirstBatch) -> None:
         """Set the buffers to the step's result.
 
-        `total` is the sum of all workers' `own_sums`, or None if nothing has changed.
+        Args:
+            total: the sum of all workers' `own_sums`, or None if nothing has changed.
+            batches: the number of batches that `total` covers.
+            first: what the step's first batch has left in the buffers that are no statistics.
         """
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self._statistics]
@@ -258,6 +275,7 @@ class Buffers:
         ]
 
     def first_differing(self, values: Sequence[torch.Tensor | None]) -> BufferRef | None:
+        """Return the first buffer that differs from another worker's `values`, to name it in a warning; or None."""
         for ref, value in zip(self._all_refs, values, strict=True):
             present = _tensor_of(ref)
             if present is not value and (
@@ -268,6 +286,7 @@ class Buffers:
 
     @torch.no_grad()
     def adopt(self, values: Sequence[torch.Tensor | None]) -> None:
+        """Set all buffers to another worker's `values`, and let the next batches start with these."""
         for ref, value in zip(self._all_refs, values, strict=True):
             set_buffer(*ref, value, self._modules)
         self.begin()
@@ -309,6 +328,7 @@ class Statistics:
         self.total_on_host = self.total if self.total.is_cpu else torch.zeros(self.total.shape, dtype=torch.int64)
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the reads that bring `has_moved` and `total` from a device to the host; none if not needed."""
         if isinstance(self.has_moved, bool):
             return []
 
@@ -328,13 +348,16 @@ class Statistics:
             self._put_back()
 
     def _summand(self, present: torch.Tensor) -> torch.Tensor:
+        """Return what a batch adds to the step's total, given the values that it has left in the buffers."""
         return present
 
     def start_tensors(self) -> list[torch.Tensor]:
+        """Return the values with which every batch starts, as one tensor for each buffer, in its shape and dtype."""
         parts = self.start_values.split([start_tensor.numel() for start_tensor in self._tensors])
         return [part.view_as(buffer).to(buffer.dtype) for part, buffer in zip(parts, self._tensors, strict=True)]
 
     def _put_back(self) -> None:
+        """Give the modules their original buffer tensors back, filled with `start_values`."""
         parts = self.start_values.split([start_tensor.numel() for start_tensor in self._tensors])
         for (owner, name), start_tensor in zip(self.refs, self._tensors, strict=True):
             if owner._buffers[name] is not start_tensor:

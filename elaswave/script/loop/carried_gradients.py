@@ -55,6 +55,7 @@ class CarriedGradients:
             self._set_gradients()
 
     def _set_gradients(self) -> None:
+        """Move the gradients that were carried over from earlier steps into `.grad`, and watch them for edits."""
         for number, parameter in enumerate(self._kept.parameters()):
             parameter.grad = self._hidden.get(number)
         self._hidden = {}
@@ -90,15 +91,17 @@ class CarriedGradients:
         return any(bool(gradient.any()) for gradient in self._changed())
 
     def _changed(self) -> Iterator[torch.Tensor]:
+        """Yield the gradients that the script has replaced or written to since `_watch`; of sparse ones the values."""
         for number, gradient in self._present().items() if self._watched else ():
             before, version = self._watched.get(number, (None, 0))
             if gradient is not before or gradient._version != version:
                 yield gradient.coalesce().values() if gradient.is_sparse else gradient
 
     def end_step(self, *, is_unused: bool) -> None:
-        """Carry over the gradients that the script's code of a step has left in `.grad`.
+        """Carry the gradients that the script has left in `.grad` over to the next step.
 
-        They are copied, as the next reduction may use their memory.
+        They are copied, as the next reduction may use their memory. Carrying begins with the first step that
+        `is_unused`: the script has not used its gradients.
         """
         self._watched = {}
         if self._replay.is_on or not (self.is_on or is_unused):
@@ -120,6 +123,7 @@ class CarriedGradients:
         return {KEY: {} if is_used else self._hidden}
 
     def load(self, state: Mapping[str, Any]) -> None:
+        """Take the carried gradients from a loop's state; if it has none, stop carrying gradients over."""
         if KEY not in state and not self.is_on:
             return
         parameters = self._kept.parameters()

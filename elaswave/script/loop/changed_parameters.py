@@ -92,6 +92,7 @@ class ForwardUpdatedParameters:
         return [(parameter._version, parameter.data_ptr() if self._copies_fit else 0) for parameter in self._names]
 
     def begin(self) -> None:
+        """Record the parameters' present values, which `end_batch` restores after each batch of the pass."""
         if self._start_values:
             torch._foreach_copy_(self._start_values, [parameter.detach() for parameter in self._names])
         elif self._are_moving is not False:
@@ -100,7 +101,11 @@ class ForwardUpdatedParameters:
         self.of_first_batch: list[torch.Tensor] = []
 
     def end_batch(self, number: int | None) -> None:
-        """Take the result of a batch, and restore the parameters; `number` as in `Buffers.end_batch`."""
+        """Undo what a batch's forward() has done to the untrained parameters, and keep the values of batch 0.
+
+        `number` is None for a batch that doesn't count. Raises NotElastic if a parameter changes of which there is no
+        copy.
+        """
         marks = self._write_marks()
         if self._are_moving is False:
             for name, mark, before in zip(self._names.values(), marks, self._marks_before, strict=True):

@@ -142,9 +142,10 @@ def loop_to_resume(loop: "Loop") -> int:
 
 
 def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
-    """Return what the data may depend on (see `start_seed`) from the checkpoint that the run will resume from.
+    """Return what the script's data may depend on (see `start_seed`) from the checkpoint that the run will resume.
 
-    It is empty if there is none, or if it can't be used; the first worker reports such a checkpoint.
+    This is read before the checkpoint is loaded. The result is empty if there is no checkpoint, or if it can't be used;
+    the first worker reports such a checkpoint.
     """
     with suppress(ElasWaveError, OSError):
         if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
@@ -153,7 +154,10 @@ def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
 
 
 def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
-    """Return the checkpoint to resume from, or None. With `auto`, the model identifies it, and the data doesn't."""
+    """Return the checkpoint to resume from, or None, for callers that don't know the data yet.
+
+    With `auto`, the shapes of the model identify it. `damage_of` checks whether a candidate is damaged.
+    """
     member = loop.member
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     if wanted != folders.AUTO:
@@ -165,6 +169,7 @@ def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | Non
 
 
 def _has_model(manifest: Manifest, kept: Kept) -> bool:
+    """Return whether a checkpoint has all parameters of the kept models, in the same shapes. It may have more."""
     shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
     return all(shapes.get(name) == shape for name, shape in kept.shapes().items())
 
@@ -255,6 +260,8 @@ class StateSaver:
     def _snapshot(self, digest: str) -> Content:
         """Copy the present state, and return a function that writes the copy to a path.
 
+        `digest` is that of all weights in hex, or empty if it must be computed.
+
         The copy is made on the device, as far as the training never needs that memory, so that the next step neither
         waits for the host's copy nor changes it.
         """
@@ -298,6 +305,10 @@ class StateSaver:
         return [self._checkpoints.save_report()]
 
     def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
+        """Take all members' `report` of a step, to learn how their checkpoints fare.
+
+        `informs_user`: this worker tells the user for all.
+        """
         self._checkpoints.learn(self._member.step + 1, [report[0] for report in reports], informs_user=informs_user)
 
     def wait(self) -> None:
@@ -312,6 +323,10 @@ class StateSaver:
         return replace(manifest, made=self._settings(state["seed"][1]), scalars=start_seed.marks())
 
     def _settings(self, script_seed: int) -> dict[str, str]:
+        """Return the optimizer's settings and the script's seed, which a resumed run compares with its checkpoint's.
+
+        The seed is left out unless the script has set it.
+        """
         return optimizer_settings(self._member) | (
             {SEED_SETTING: str(script_seed)} if script_seed < SCRIPT_SEED_LIMIT else {}
         )
@@ -319,7 +334,10 @@ class StateSaver:
     def resume(self, script_seed: int, readers: Group | None, *, is_reviewed: bool = False) -> Mapping[str, Any] | None:
         """Read the state that a restart goes back to, or that the config says to resume from; None if there is none.
 
-        `script_seed` is the seed that the script has given to torch. `readers` are all that call this, if others do.
+        Args:
+            script_seed: the seed that the script has given to torch.
+            readers: all workers that call this, if others do.
+            is_reviewed: the run repeats steps to search for a wrong one, so its first step gets no further check.
         """
         member = self._member
         wanted = member.restart.checkpoint or member.config.checkpoint.resume

@@ -136,7 +136,8 @@ class StateComparison:
     def find_wrong_update(self, reports: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
         """Return the id of the one worker whose optimizer has computed other weights, and the first such parameter.
 
-        Returns None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
+        This finds a faulty processor by a vote among all workers' `reports`. Returns None if the difference may be the
+        script's doing: a script changes many elements, or writes to a parameter once more. Collective.
         """
         workers = self._workers
         digests = [report["weights"] for report in reports]
@@ -168,7 +169,10 @@ class StateComparison:
         return next(filter(None, workers.gather("looks for a difference", key)), "0.weights")
 
     def count_writes(self) -> None:
-        """Record how often the step's code has changed parameters in place, by torch's version counters."""
+        """Record how often the step's code has changed parameters in place, by torch's version counters.
+
+        `find_wrong_update` uses the count to tell a script's extra write from a faulty processor.
+        """
         versions = sum(parameter._version for parameter in self._kept.parameters())
         self._num_writes = None if self._versions is None else versions - self._versions
         self._versions = versions
@@ -232,5 +236,6 @@ class StateComparison:
 
 
 def _readable(key: str) -> str:
+    """Return a parameter's name for messages, given its key in `Kept.named_parameters`."""
     kind, _, name = key.partition(".")
     return f"parameter {int(name) + 1} that belongs to no kept model" if kind == LOOSE else name

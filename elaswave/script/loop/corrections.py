@@ -89,9 +89,10 @@ class Corrections:
     reordered: Callable[[int], DataLoader] | None = None
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
-        """Return the line that tells what changes for the run that has saved this state or position.
+        """Return the warning that tells a run resumed from an earlier release what is trained differently from here on.
 
-        It is empty if that run would have continued in the same way.
+        `saved` is its state or position, and `has_zero` says that the script has asked for ZeRO. The warning is empty
+        if that run would have continued in the same way.
         """
         revision = revision_of(saved)
         changes = [*(self.changes if revision < DATA else ()), *(self.world_changes if revision < WORLD else ())]
@@ -132,7 +133,10 @@ class Corrections:
 
 
 def marks(first_epoch: int, first_set_epoch: int = 0) -> dict[str, int]:
-    """Return the entries that tell by which rules a state or a position that is saved now was trained."""
+    """Return the entries by which a later release tells under which rules a state or position was trained.
+
+    The arguments are the first epochs with the framework's data order, and with its calls of `set_epoch`.
+    """
     return {KEY: first_epoch, SET_EPOCH_KEY: first_set_epoch, REVISION_KEY: NEWEST}
 
 
@@ -147,7 +151,10 @@ def saw_one_process(saved: Mapping[str, Any] | None, workers: int) -> bool:
 
 
 def unknown_size(size: int | None, doubt: str = "isn't stored") -> str:
-    """Return the warning for an older checkpoint whose batch size isn't certain."""
+    """Return the warning for an older checkpoint whose batch size isn't certain.
+
+    `size` is the one that the run goes on with, and `doubt` completes "its batch size ...".
+    """
     return UNKNOWN_SIZE.format(doubt=doubt, size=size or "the script's batches")
 
 

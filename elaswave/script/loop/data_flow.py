@@ -77,6 +77,7 @@ class DataFlow(RecordingMode):
                 hook.remove()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Run an operation of torch, and record it with its operands and as the last writer of its results."""
         kwargs = kwargs or {}
         self._watch_parameters(args)
         is_plain = hasattr(func, "tags")  # and not of a higher order
@@ -94,6 +95,10 @@ class DataFlow(RecordingMode):
         return returned
 
     def _describe(self, func: Any, args: Any, kwargs: dict[str, Any], *, overwrites: bool) -> Call:
+        """Return the record of an operation that is about to run, with digests of the tensors that it reads.
+
+        `overwrites`: it only writes its first argument, as `copy_` does.
+        """
         targets = _tensors_in(args[0] if overwrites else kwargs.get("out"))
         inputs = tree_leaves([args[1:] if overwrites else args, kwargs | {"out": None}])
         self._num_calls += 1
@@ -118,6 +123,7 @@ class DataFlow(RecordingMode):
                 self._hooks[id(leaf)] = leaf.register_hook(self._note_gradient)
 
     def _note_gradient(self, gradient: Any) -> None:
+        """Record the digest and the writer of a gradient that reaches a parameter. This is a backward hook."""
         if gradient is None or self._num_calls >= OPERATIONS_MAX:
             return
         self._is_paused = True
@@ -132,6 +138,7 @@ def _tensors_in(value: Any) -> list[torch.Tensor]:
 
 
 def _signature_of(value: Any) -> Any:
+    """Return what is compared of an argument: a tensor's shape, a generator's state, a plain value, or None."""
     if isinstance(value, torch.Generator):
         return digest_of_values(value.get_state())
     if isinstance(value, torch.Tensor) and not value.is_nested:
@@ -142,7 +149,7 @@ def _signature_of(value: Any) -> Any:
 def find_carried_state(first: DataFlow, second: DataFlow) -> str:
     """Describe the first operation by which something from outside of the batch has changed a gradient.
 
-    The result is empty if nothing has.
+    `first` and `second` record two computations of the same batch. The result is empty if nothing has.
     """
     entries = _entries_of_state(_writers_of_differences(first.gradients, second.gradients))
     entry = min(entries, key=lambda call: call.number, default=None)
@@ -166,11 +173,15 @@ Writers = tuple[Call | None, Call | None]  # in the first computation and in the
 
 
 def _writers_of_differences(first: Sequence[Operand], second: Sequence[Operand]) -> list[Writers]:
+    """Return, for each operand whose values differ between two computations, the call that wrote it in each."""
     return [(old.writer, new.writer) for old, new in zip(first, second, strict=False) if old.digest != new.digest]
 
 
 def _entries_of_state(ends: Iterable[Writers]) -> Iterator[Call]:
-    """Yield the calls of the second computation that lead to these ends, and differ by something from outside."""
+    """Yield the calls at which state from outside of the batch has entered its second computation.
+
+    The search goes back from `ends`: pairs of calls, one of each computation, whose results differ.
+    """
     pending = [*ends]
     visited = set[Call]()
     while pending:

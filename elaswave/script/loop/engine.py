@@ -78,6 +78,7 @@ class LoopEngine(Engine):
         self.loop.files.write_due()
 
     def note_view(self, view: View) -> None:
+        """Interrupt a new worker's wait for the state if this new view says that the job has finished."""
         if view.finished and not self.loop.workers.has_state:
             self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
 
@@ -156,7 +157,10 @@ class LoopEngine(Engine):
         raise NotImplementedError
 
     def outdated_state(self) -> dict[str, Any]:
-        """Return the parts of a new worker's own `state_to_send` whose memory takes the state that it receives."""
+        """Return the parts of a new worker's own state whose memory can be reused for the state that it receives.
+
+        They have the layout of `state_to_send`.
+        """
         return {}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
@@ -253,7 +257,7 @@ class LoopEngine(Engine):
         return len(self.loop.replay.journal)
 
     def when_counted(self, write_events: Callable[[], None]) -> None:
-        """Have the events of the last step written, once it isn't pending."""
+        """Have `write_events` called for the last step, once no failure can take that step back."""
         self.member.recorder.defer(write_events)
 
     def wait_for_pending_step(self) -> None:
@@ -330,7 +334,11 @@ class LoopEngine(Engine):
         return nullcontext()
 
     def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
-        """Save the last step, and restart all workers from it, with so many further ones; all members call this."""
+        """Save the last step, and restart all workers from it; all members call this.
+
+        The restart includes `num_coming` replacements that are no members yet. `needs_all`: the script can't go on with
+        fewer workers.
+        """
         raise NotImplementedError
 
     def end_at_snapshot(self, why: str) -> NoReturn:

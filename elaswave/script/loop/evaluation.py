@@ -34,6 +34,13 @@ class Evaluation(SharedBatches):
         first_batch: Callable[[], Any],
         on_end: Callable[[], None] = lambda: None,
     ) -> None:
+        """Prepare an evaluation of `size` batches.
+
+        Args:
+            get_batch: loads a batch by its number.
+            first_batch: loads the one batch that a replay computes.
+            on_end: called when this worker's loop over its share ends, to close the loader.
+        """
         super().__init__(loop)
         self._size = size
         self._get_batch = get_batch
@@ -115,6 +122,7 @@ class Evaluation(SharedBatches):
         loop.engine.after_evaluation()
 
     def _compute(self) -> Iterator[Any]:
+        """Yield this worker's remaining batches with seeded generators, and keep the weight and log of each."""
         loop = self._loop
         for _ in loop.assignment.own_batches():
             number = loop.assignment.current

@@ -63,6 +63,7 @@ class Files:
         raised = list[Exception]()
 
         def try_work() -> list[Any]:
+            """Call `work`, and return its result and an empty text, or None and the text of the script's error."""
             loop.note_answer(is_main=True)  # it may have become the main worker within this call
             try:
                 return [work(), ""]
@@ -88,6 +89,7 @@ class Files:
         activity = f"calls job.on_main for {name}"
 
         def attempt() -> tuple[Any, str]:
+            """Run the work on the main worker, and return its result and error text on all. Raises PeerLost."""
             main_restart.before_meeting(loop, activity)
             result = [None, ""]
             if loop.is_main:
@@ -160,6 +162,7 @@ class Files:
         return self._num_saves > 0
 
     def state(self) -> dict[str, Any]:
+        """Return where and how often `save` has written values, so that a new worker can find those files."""
         return {
             "written": self._saved_paths,
             "saves": self._num_saves,
@@ -219,7 +222,7 @@ class Files:
         return own_folder / last.relative_to(other) if own_folder != own_first and other in last.parents else None
 
     def _link(self, used: Path, own_path: Path) -> bool:
-        """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
+        """Link or copy the file at `used` to `own_path`, if the script has made that folder; return False on failure.
 
         Such scripts load from there what they have saved, as with the best weights in a temporary directory.
         """
@@ -273,6 +276,7 @@ class Files:
             return None
 
         def attempt() -> tuple[Path, list[str | None]]:
+            """Agree on the path and write there; return the path, and each worker's error. Raises PeerLost."""
             error = None
             offers = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows_folders])
             of_main = offers[workers.ids.index(loop.status.main_id)]
@@ -300,7 +304,7 @@ class Files:
         return path
 
     def _note_substitute_folder(self, path: Path, used: Path) -> Path:
-        """Remember which folder is used in place of this worker's own; returns `used`."""
+        """Remember that files for the folder of this worker's `path` go to that of `used`, and return `used`."""
         own_folder, other = _differing_folders(path, used)
         self._substitute_folders[own_folder] = other
         return used

@@ -101,6 +101,7 @@ class FrameworkRanks:
 
     @property
     def is_on(self) -> bool:
+        """Whether the ranks' variables are copied: a framework runs the loop, with several ranks and a journal."""
         loop = self._loop
         is_of_framework = loop.inspector.follows_framework and not (loop.ranks.size or loop.ranks.sharded.size)
         return is_of_framework and loop.corrections.workers > 1 and loop.replay.is_recorded
@@ -157,7 +158,10 @@ class FrameworkRanks:
         return not assignment.is_own and assignment.current in assignment.done and self.is_on
 
     def has_counted_in_pass(self) -> bool:
-        """Return whether the batches of an interrupted pass have changed the script's variables."""
+        """Return whether the batches of an interrupted pass have changed the script's variables.
+
+        A sharded engine then abandons the step, as these changes may come from invalid values.
+        """
         if not self._counts_batches:
             return False
         present = self._capture()
@@ -178,9 +182,10 @@ class FrameworkRanks:
         return self._after_batches.pending_reads() if self._after_batches else []
 
     def report(self) -> Row | None:
-        """Return this worker's row with the changes of its variables; None if it leaves none with its neighbours.
+        """Return this worker's changed variables as a row for the step's exchange, so that its neighbours get them.
 
-        Call this when the pending reads are finished. All workers then call `learn` with the rows.
+        Returns None if it leaves none with them. Call this when the pending reads are finished. All workers then call
+        `learn` with the rows.
         """
         self._offer = None
         if (after := self._after_batches) is None:
@@ -239,7 +244,10 @@ class FrameworkRanks:
         loop.ranks.snapshots.name_too_large({*after.left_out}.difference(*(capture.left_out for capture in before)))
 
     def note_collective(self) -> None:
-        """Record that the script calls a collective outside of batches, if that is in the midst of an epoch."""
+        """Record that the script calls a collective outside of batches, if that is in the midst of an epoch.
+
+        Such a script may sum its ranks' variables in any step; see `are_summed_in_epoch`.
+        """
         step = self._loop.present_step
         self._calls_collectives |= step is not None and not step.ends_epoch
 
@@ -247,6 +255,7 @@ class FrameworkRanks:
         return self._loop.ranks.snapshots.capture(is_limited=is_limited)
 
     def _differing(self, neighbour: Neighbour, paths: set[str]) -> set[str]:
+        """Return those of the paths at which a neighbour has another value, unless they are known to differ by rank."""
         return self._own.committed.differing(neighbour.history.newest, paths - self._of_all_ranks)
 
     def _note_resets(self, step: int, resets: Resets) -> None:
@@ -310,7 +319,11 @@ class FrameworkRanks:
         self._is_needed_in_epoch = self._is_needed_at_epoch_end and self._calls_collectives
 
     def _follow_script(self) -> None:
-        """Bring the variables of the failed ranks that this worker knows to where its own script is."""
+        """Bring this worker's copies of failed ranks' variables up to the present step.
+
+        Neighbours that have failed are added to those ranks. What the script has reset since, such as a sum at an
+        epoch's end, is reset in the copies, too.
+        """
         loop = self._loop
         step = loop.member.step
         changed = self._commit_present_values()
@@ -330,6 +343,7 @@ class FrameworkRanks:
         self._committed_step = min(self._committed_step, step)
 
     def _commit_present_values(self) -> Changed:
+        """Capture all of this worker's variables and commit them; return what has changed since the last commit."""
         capture = self._capture(is_limited=False)
         with self._loop.replay.unrecorded():
             finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
@@ -338,7 +352,10 @@ class FrameworkRanks:
         return changed
 
     def _failed_rank(self, origin: str, source: int) -> FailedRank:
-        """Return a failed rank's variables, as the member `source` broadcasts them. Collective."""
+        """Return a failed rank's variables, as the member `source` broadcasts them. Collective.
+
+        `origin` is the id of the worker that has had these variables first.
+        """
         group = self._loop.workers.group
         return _unpacked(
             states.broadcast(group, _packed(self._failed[origin]) if group.rank == source else None, source)
@@ -358,6 +375,7 @@ class FrameworkRanks:
         return paths.difference(within(paths, self._of_all_ranks))
 
     def _own_paths_in(self, values: RankValues) -> list[str]:
+        """Return the paths in `values` that are a rank's own, as they are known to differ between the ranks."""
         return within(values.paths, self._of_all_ranks | self._of_single_ranks)
 
     def _inherit(self, failed: FailedRank | None) -> None:
@@ -387,7 +405,10 @@ class FrameworkRanks:
             worker_log.warning(COMPARED_IN_PART.format(rank=rank, paths=format_paths(overlooked)))
 
     def _share(self, origins: Sequence[str]) -> None:
-        """Exchange all committed variables with the neighbours, which get only changes from here on. Collective."""
+        """Exchange all committed variables with the neighbours, which get only changes from here on. Collective.
+
+        `origins` has, for each worker, the id of the worker that has had its variables first.
+        """
         loop = self._loop
         workers = loop.workers
         ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
@@ -433,16 +454,21 @@ class FrameworkRanks:
 
 
 def sources_of(rows: Sequence[Knowledge]) -> dict[str, int]:
-    """Return, by the origin of each rank without a worker, the member that knows its newest variables."""
+    """Return, for each rank without a worker, the number of the member that has the newest copy of its variables.
+
+    The keys are origins: ids of the workers that have had those variables first.
+    """
     present = {row.origin for row in rows}
     known = sorted((step, -peer, origin) for peer, row in enumerate(rows) for origin, step in row.known.items())
     return {origin: -negative_peer for _, negative_peer, origin in known if origin not in present}
 
 
 def heirs_of(failed_ranks: Mapping[str, int], newcomers: Mapping[int, int]) -> dict[int, str]:
-    """Return, by new member, the origin of the variables that it inherits.
+    """Return, for each new member, which failed worker's variables it inherits: its own rank's, or any left over.
 
-    They are those of its own rank, or else any that are left.
+    Args:
+        failed_ranks: the failed ranks by origin, the id of the worker that has had their variables first.
+        newcomers: the ranks of the new members, by their numbers in the group.
     """
     by_rank = {rank: origin for origin, rank in failed_ranks.items()}
     heirs = {peer: by_rank[rank] for peer, rank in newcomers.items() if rank in by_rank}

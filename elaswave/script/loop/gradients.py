@@ -58,7 +58,7 @@ class Gradients:
         return self._numerics
 
     def narrow(self) -> None:
-        """Take compact sums in place of exact ones, for the rest of the run."""
+        """Switch from exact gradient sums to compact ones, which need less memory, for the rest of the run."""
         if self._numerics is Numerics.EXACT:
             self._numerics = Numerics.COMPACT
             self._is_narrowed = True
@@ -72,12 +72,16 @@ class Gradients:
         return {NARROWED: True} if self._is_narrowed else {}
 
     def adopt_marks(self, saved: Mapping[str, Any]) -> None:
+        """Switch to compact sums if the run of a saved state or position had done so; see `marks`."""
         if saved.get(NARROWED):
             self.narrow()
 
     @property
     def exponents(self) -> list[int]:
-        """The exponents of the scales for the next step, of all parameters, as frozen ones may be unfrozen."""
+        """The exponents by which each parameter's gradients are scaled in the next step's sums.
+
+        Frozen parameters are included, as they may be unfrozen.
+        """
         self._remember_scales()
         return [self._scales.get(id(parameter), 0) for parameter in self._kept.summed_parameters()]
 
@@ -98,11 +102,15 @@ class Gradients:
         self._scales = dict(zip(map(id, self._kept.summed_parameters()), exponents, strict=False))
 
     def _remember_scales(self) -> None:
+        """Copy the scale exponents out of the present sums, so that they outlast a change of the trained parameters."""
         if self._sums is not None:
             self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
 
     def open(self) -> Sums:
-        """Return the sums for the parameters that are trained now, with their known scales."""
+        """Return the accumulator for the gradients of the parameters that are trained now.
+
+        If those have changed, a new one is made, with the scales that are known.
+        """
         wanted = [parameter for parameter in self._kept.summed_parameters() if parameter.requires_grad]
         if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
             self._remember_scales()
@@ -133,6 +141,7 @@ class Gradients:
     # -- digests of a batch, to compare with those of another worker ---------------------------------------------
 
     def begin_batch(self, *, is_compared: bool) -> None:
+        """Start a batch. If it `is_compared` with another computation of it, digests of its gradients are taken."""
         self._batch_digests = Digests() if is_compared else None
         self._num_parts = 0
 
@@ -215,6 +224,7 @@ class Gradients:
 
     @property
     def has_failed_proof(self) -> bool:
+        """Whether the determinism check has computed a batch twice, and got different gradients."""
         return (
             self._first_digests is not None
             and self._second_digests is not None
@@ -222,11 +232,13 @@ class Gradients:
         )
 
     def forget_proof(self) -> None:
+        """Drop the digests and recordings of the determinism check, without comparing them."""
         self._flows = []
         self._first_digests = None
         self._second_digests = None
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the device reads that the determinism check needs, once it has digests of both computations."""
         return (
             [*self._first_digests.pending_reads(), *self._second_digests.pending_reads()]
             if self._first_digests and self._second_digests
@@ -254,6 +266,7 @@ class Gradients:
         return f". The batch changes {format_paths(self.carried_values)}, which the next one may read"
 
     def describe_noise(self, step: int) -> str:
+        """Return the message that the determinism check has failed in a step, and that the job continues anyway."""
         return (
             f"in step {step}, two computations of a batch gave different gradients. The job continues, but its "
             "results are not bitwise reproducible. Probably a kernel adds atomically, as fused experts do"

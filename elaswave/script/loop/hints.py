@@ -44,6 +44,7 @@ class Hints:
         self._is_for_script = not caller.startswith("elaswave.")
 
     def is_due(self, topic: str) -> bool:
+        """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
         return self._is_for_script and topic not in self._told_topics and bool(self._status.is_main)
 
     def tell(self, topic: str, text: str) -> None:
@@ -68,12 +69,14 @@ class Hints:
             self.tell("counted", text)
 
     def tell_of_uneven_lanes(self, batches: Batches) -> None:
+        """Warn if a stream is read in lanes (groups of its shards) of unequal length, so that some samples repeat."""
         stream = batches.stream
         if isinstance(stream, ShardedStream) and stream.imbalance:
             remedy = EVEN_LANES if self._is_for_script else NEW_RUN
             self.tell_any_script("lanes", UNEVEN_LANES.format(imbalance=stream.imbalance, remedy=remedy))
 
     def tell_of_coarse_sums(self, numerics: Numerics, num_batches: int) -> None:
+        """Warn if a step has so many batches that compact gradient sums keep too few bits."""
         if numerics is Numerics.COMPACT and (bits := compact_bits(num_batches)) < COMPACT_BITS_MIN:
             text = (
                 f"with {num_batches} batches in a step, compact sums keep only {bits} bits of each tensor's largest "
@@ -91,6 +94,7 @@ class Hints:
             self.tell("idle", text)
 
     def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int) -> None:
+        """Warn of buffers that every batch changes, if the script has given no rule for combining the batches."""
         refs = buffers.changing_without_rule
         if refs and num_batches > 1 and self.is_due("buffers"):
             names = [self._kept.name_of_buffer(ref) for ref in refs]

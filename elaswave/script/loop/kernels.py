@@ -55,6 +55,10 @@ class Kernels:
         exemptions.on_use = self._note_exempted
 
     def begin_loop(self) -> None:
+        """Note which attention the script's loaded optimizer states name, for `begin_run`.
+
+        In an unedited script, also let operations run that have no deterministic kernel.
+        """
         self._loaded_attention = take_attention(self._kept.optimizers)
         if this_worker.is_unedited:
             exemptions.install()
@@ -90,6 +94,7 @@ class Kernels:
         self._adopt(saved.get(ATTENTION, ""))
 
     def _adopt(self, name: str) -> None:
+        """Switch to the attention that a saved run has used, and warn if this worker can't have it."""
         if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_founder):
             package = attention.PACKAGES.get(name, name)
             worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
@@ -127,6 +132,7 @@ class Kernels:
                 self._num_steps = COUNTED_STEP - 1
 
     def _tells_price(self) -> bool:
+        """Return whether this worker measures and reports how much time the deterministic kernels cost."""
         is_strict = overrides.ARE_POSSIBLE and is_strictness_ours()
         return is_strict and self._status.is_main and not this_worker.has_joined_late and self._member.device != CPU
 
@@ -138,6 +144,7 @@ class Kernels:
         return counter
 
     def _tell_price(self, counter: CallCounter, step_s: float) -> None:
+        """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
         with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
             if line := describe_price(counter.extra_seconds(), step_s, attention.missing_package(self._member.device)):
                 worker_log.warning(line)
@@ -145,6 +152,7 @@ class Kernels:
     # -- operations without a deterministic kernel -------------------------------------------------------------------
 
     def _note_exempted(self, name: str, is_on_device: bool) -> None:
+        """Record that an operation without a deterministic kernel has run; on a device, results then count as noisy."""
         self._exempted = self._exempted or name
         if is_on_device:
             self._on_noise()
@@ -157,6 +165,7 @@ class Kernels:
         return None if self._has_told_of_exempted else self._exempted
 
     def learn(self, reports: Sequence[str | None]) -> None:
+        """Take all workers' `report`, and warn once of an operation without a deterministic kernel on any of them."""
         name = next(filter(None, reports), "")
         if name and None not in reports and self._workers.is_first:
             worker_log.warning(EXEMPTED.format(name=name))

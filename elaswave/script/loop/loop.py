@@ -119,6 +119,11 @@ class Loop:
     _loaded_scales: list[int] | None
 
     def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
+        """Create all parts of the loop for one training.
+
+        If the script has trained before in this process, the journal and the known workers carry over from
+        `member.stay`, its membership between trainings.
+        """
         script_state = member.config.elasticity.script_state
         if member.stay is None:
             replay = Replay(script_state, as_successor)
@@ -288,6 +293,7 @@ class Loop:
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
+        """Create the next step, over these batches of an epoch, make it the present one, and start its clock."""
         self.kernels.begin_step()
         self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self._step_began_s = self.member.recorder.clock.monotonic()
@@ -328,7 +334,10 @@ class Loop:
         as_successor.is_main = False
 
     def commit(self, *, is_at_exit: bool = False) -> None:
-        """Commit the present step, or its replay, once the script's code of it has ended."""
+        """Commit the present step, or its replay, once the script's code of it has ended.
+
+        `is_at_exit`: the script has left its loop, but no line behind that loop has run.
+        """
         if self.replay.is_on:
             self.replayed.commit(self._take_step())
         else:
@@ -366,6 +375,7 @@ class Loop:
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
 
     def _give_hints(self, step: Step) -> None:
+        """Warn after a step of what looks like a mistake in the script, such as idle workers or NaN weights."""
         hints = self.hints
         if self.engine.computes_alone:
             hints.tell_of_idle_workers(len(self.workers.ids), self.epochs.batches_per_step)
@@ -398,7 +408,10 @@ class Loop:
     # -- the begin of a loop -----------------------------------------------------------------------------------
 
     def _open_loop(self, loader: Any, request: LoopRequest) -> Position | None:
-        """Find the loop's data, buffers and generators; returns the position that the script has loaded, if any."""
+        """Set up a new loop over a loader: its index, batches, buffers, random generators and epochs.
+
+        Returns the position that the script has loaded from a checkpoint of its own, if any.
+        """
         if self.is_in_step:
             reason = "begins inside another training loop"
             remedy = "evaluate with job.share(loader), or end the first loop before"
@@ -473,7 +486,10 @@ class Loop:
             self.boundaries.begin_training()
 
     def _catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
-        """Replay the steps that the journal has of this loop; false if the others have finished it."""
+        """Replay the steps that the journal has of this loop, and return False if the others have finished the loop.
+
+        `position` is the one that the script has loaded from a checkpoint of its own, if any.
+        """
         after = self.request.after
         last_done = position["step"] + after if position else -after or None
         if not (yield from self.replayed.offer_steps(last_done)):
@@ -486,7 +502,10 @@ class Loop:
         return True
 
     def _join_loop(self, position: Position | None) -> None:
-        """Begin a loop together with the other workers, or go on in the one that they are in."""
+        """Begin a loop together with the other workers, or go on in the one that they are in.
+
+        This ends the replay, and sets the state and the next batch. `position` is as in `_catch_up`.
+        """
         request = self.request
         older_values = self.inherited_script_state.get("changes")
         self.end_replay()
@@ -520,6 +539,10 @@ class Loop:
         self.replayed.report()
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
+        """Return the journal's event for the start of this loop, from which a replay takes its step and seeds.
+
+        `older_values` has the script's variables from a checkpoint of an older format, if any.
+        """
         return {
             "index": self.status.index,
             "epoch": self.request.epoch,
@@ -628,6 +651,7 @@ class Loop:
         main_tasks.end_training()
 
     def close(self) -> None:
+        """Remove the loop's hooks, free its memory and detach the replay, once the training has ended or failed."""
         self.kernels.close()
         if not self.optimizer_hooks.were_installed:
             return
@@ -664,7 +688,7 @@ class Loop:
 
     @property
     def is_between_batches(self) -> bool:
-        """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
+        """Whether this worker is in its training, at a place outside of batches that all workers pass."""
         is_in_batch = self.status.is_computing or self.script.will_put_back
         is_along = self.replay.is_following or not self.is_catching_up
         return self.status.index >= 0 and is_along and not (self.member.has_finished or is_in_batch)
@@ -716,7 +740,7 @@ class Loop:
 
     @contextmanager
     def opening(self, number: int) -> Iterator[None]:
-        """Mark this batch of the step as the one that the script has, within the context."""
+        """Record within the context that the script is working on the batch with this number in its step."""
         self.status.open_batch = number
         self.collectives.has_called = False
         try:
@@ -731,6 +755,7 @@ class Loop:
             keep_initial_seed(self.cursor.script_seed)
 
     def _note_noise(self) -> None:
+        """Record that a kernel isn't deterministic, so that two computations of a batch may differ."""
         self.gradients.is_noisy = True
 
     def _reordered_loader(self, epoch: int) -> Any | None:

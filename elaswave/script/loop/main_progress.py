@@ -36,6 +36,10 @@ class Route(NamedTuple):
 
 
 def route_to(main_id: str, own_id: str, worker_ids: tuple[str, ...], gone: frozenset[str] = frozenset()) -> Route:
+    """Return whom this worker asks how far the main worker is, and to whom it passes the answers on.
+
+    In a small job it asks the main worker itself. A large one uses a tree of the workers that aren't `gone`.
+    """
     if not tree.is_large(len(worker_ids)) or own_id == main_id:
         return Route(main_id, main_id)
     branches = tree.branches_of(own_id, worker_ids, gone)
@@ -51,7 +55,10 @@ class Announcer:
         self._answers = dict[int, bytes]()
 
     def announce(self, mesh: Mesh, receivers: Collection[str], tag: int, note: bytes) -> None:
-        """Send an answer to the receivers, along with the answers that they have missed for lack of a connection."""
+        """Tell waiting workers how far the main worker has come, by a `note` under one of `ANSWER_TAGS`.
+
+        The newest answer under each tag is sent, as a receiver may have missed one for lack of a connection.
+        """
         if self._epoch != mesh.epoch:
             self._epoch = mesh.epoch
             self._answers.clear()
@@ -111,7 +118,10 @@ class Wait:
 
 
 def relay(mesh: Mesh, route: Route, own_position: bytes = b"") -> None:
-    """Pass answers downstream, and an open question upstream; also while this worker waits for something else."""
+    """Pass the main worker's answers on to the workers that ask through this one, and their question towards it.
+
+    `own_position` is where this worker waits itself, if it does. It also relays while it waits for something else.
+    """
     if not (route.downstream or own_position):
         return
     answers = {tag: mesh.newest_note(tag) for tag in ANSWER_TAGS}

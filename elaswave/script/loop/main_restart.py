@@ -39,15 +39,23 @@ class MainRestart:
         self._is_impossible = False  # the state can't be saved, so a survivor's attempt is its only chance
 
     def lacks_setup(self, view: View) -> bool:
-        """Return whether no worker has the main one's setup, none is coming, and this one can't stand in."""
+        """Return whether the job has no worker that has run the script's `if is_main` setup, and none is coming.
+
+        It is False if this worker can stand in: it has skipped no such setup, or a restart is impossible.
+        """
         return self._has_skipped_setup and not view.main
 
     @property
     def _has_skipped_setup(self) -> bool:
+        """Whether this worker has left out setup that only the main worker runs, and a restart could make up for it."""
         return successor.setup.has_skipped and not (successor.has_main_setup() or self._is_impossible)
 
     def can_repeat_task(self, loop: "Loop") -> bool:
-        """Return whether only a restart gives the present line a main worker with its setup, and loses nothing."""
+        """Return whether the main worker's task at this line can be left to a restart, which runs the line again.
+
+        That is so outside of the steps of a sharded model, if this worker leads without the main worker's setup, and a
+        restart loses nothing.
+        """
         member = loop.member
         if loop.engine.computes_alone or loop.is_in_step or not (loop.is_main and self._has_skipped_setup):
             return False
@@ -69,7 +77,10 @@ class MainRestart:
         return member.restart.is_possible and self.lacks_setup(member.client.newest_view)
 
     def between_steps(self, loop: "Loop") -> None:
-        """Restart if that is due, also at the end of a training. Collective; raises PeerLost."""
+        """Restart all workers if the job needs that to get a main worker; between steps, or at a training's end.
+
+        Collective; raises PeerLost.
+        """
         if not any(gather_json(loop.workers.group, loop.is_main and self.is_due(loop))):
             return
         if loop.ranks.are_several:
@@ -80,7 +91,10 @@ class MainRestart:
         self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
 
     def before_meeting(self, loop: "Loop", activity: str) -> None:
-        """Restart at a barrier or collective, behind which the script may rely on an owed task; raises PeerLost."""
+        """Restart all workers before a barrier or collective, if a task of the main worker was left to a restart.
+
+        The script may rely on that task from there on. `activity` describes the call. Raises PeerLost.
+        """
         if loop.engine.computes_alone or loop.is_in_step or (view := loop.member.view) is None:
             return
         may_lack_main = view.successor is not None or loop.boundaries.lacks_ranks  # the same on all
@@ -89,7 +103,10 @@ class MainRestart:
             self._restart_sharded(loop)
 
     def while_waiting(self, loop: "Loop", review: Review) -> None:
-        """Restart before a step's update if it lacks rank 0, so that none of its work is left out. Collective."""
+        """Restart all workers while they wait for rank 0 before a step's update, if no successor of it can join.
+
+        So none of that rank's work is left out. `review` is the present state of the wait. Collective.
+        """
         ranks = loop.ranks
         if not ranks.is_waiting or 0 not in ranks.missing:
             return
@@ -108,9 +125,9 @@ class MainRestart:
             raise _error_of(loop, caveat)  # the pass is undone, and can't go on
 
     def after_training(self, loop: "Loop") -> None:
-        """Save the state and raise LaunchError, as a finished job can't restart.
+        """Save the state and raise LaunchError, when a finished job needs a main worker with its setup and has none.
 
-        Returns if the state can't be saved.
+        A finished job can't restart. Returns if the state can't be saved.
         """
         member = loop.member
         if loop.engine.has_whole_state and not member.has_stopped:
@@ -124,7 +141,8 @@ class MainRestart:
     def _restart(self, loop: "Loop", caveat: str) -> None:
         """Save the last step, and restart all workers from it. Collective.
 
-        Returns if no worker finds that checkpoint, and raises LaunchError if only some do.
+        Returns if no worker finds that checkpoint, and raises LaunchError if only some do. `caveat` is a clause for the
+        message, on how the saved state differs from that at the step's end.
         """
         member = loop.member
         group = loop.workers.group
@@ -146,6 +164,7 @@ class MainRestart:
         member.restart.go_back(why, _error_of(loop, caveat), num_coming=num_coming)
 
     def _restart_sharded(self, loop: "Loop") -> NoReturn:
+        """Restart all workers of a sharded model from the last step's snapshot, one as the main worker. Collective."""
         group = loop.workers.group
         client = loop.member.client
         view = client.newest_view

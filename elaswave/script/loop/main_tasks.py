@@ -129,18 +129,25 @@ class MainTasks:
         return loop.is_main and not (loop.member.view is not None and self._defers(loop.member.client.newest_view))
 
     def is_main_after(self, stay: Stay) -> bool:
-        """Return whether the script is told that this is the main worker, after a training."""
+        """Return whether the script is told that this is the main worker, after a training.
+
+        `stay` is this process's membership in the job between trainings.
+        """
         if not stay.has_state:
             return as_successor.is_main
         return self._leads(stay) and not self._defers(stay.client.newest_view)
 
     def takes_lead(self, stay: Stay) -> bool:
-        """Return whether this worker leads after a training, which it does from when it is the first one left."""
+        """Return whether this worker acts as the main one after a training; it takes over once all before it are gone.
+
+        `stay` is its membership in the job between trainings, which has the order of succession.
+        """
         if next(filter(stay.client.newest_view.member, stay.successors), None) == stay.client.worker_id:
             self._leads_after_training = stay.training_index
         return self._leads(stay)
 
     def _leads(self, stay: Stay) -> bool:
+        """Return whether this worker was the main one when the last training ended, or has taken over since."""
         return stay.successors[0] == stay.client.worker_id or self._leads_after_training == stay.training_index
 
     def _defers(self, view: View) -> bool:
@@ -149,7 +156,9 @@ class MainTasks:
         return is_another or leader.has_successor_ended
 
     def claim(self, *, do_all_wait: bool) -> None:
-        """Wait, when code asks for the main worker, until that has done what follows, or this worker is to do it.
+        """Wait, when code asks `is_main`, until the main worker has done the task that follows, or this one must do it.
+
+        So a task such as `if is_main: save()` is done even if the main worker fails in it.
 
         Args:
             do_all_wait: what follows may depend on the task; otherwise only the worker that would take over waits.
@@ -241,7 +250,8 @@ class MainTasks:
     def pass_point(self, site: str) -> Answer | None:
         """Pass a place where the main worker may have a task; if it has failed, wait while its successor does that.
 
-        Returns the successor's answer, or None if nothing was handed over.
+        `site` names the place, alike in all processes. Returns the successor's answer, or None if nothing was handed
+        over.
         """
         loop = self._last_loop()
         if loop is None or not self._may_be_point():
@@ -324,7 +334,10 @@ class MainTasks:
             self._stands_in_for, self._is_standing_in = before
 
     def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
-        """Warn if a task falls to a worker without the main one's setup, or is left out. May raise LaunchError."""
+        """Warn if a main worker's task falls to a worker that has skipped the `if is_main` setup, or is left out.
+
+        `is_of_script`: the script's own code asks after the training; this may then save and raise LaunchError.
+        """
         if not successor.setup.has_skipped or successor.setup.is_running:
             return
         member = loop.member
@@ -381,6 +394,10 @@ class MainTasks:
         relay(stay.mesh, route)
 
     def _section_after(self, stay: Stay) -> bytes:
+        """Return the encoded section of the script that this worker is in after a training.
+
+        Each barrier or gather of all workers begins a new section.
+        """
         return SECTION.pack(stay.training_index, 0, self.meetings(stay).count)
 
     @property
@@ -463,9 +480,10 @@ class MainTasks:
         return None if (number := wait.joint_task()) is None else _joint_tasks.get(number)
 
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:
-        """Wait after a training until the leading worker is past a position, or this one is the first that is left.
+        """Wait after a training until the acting main worker is past a `position`, or this one takes over.
 
-        No view is entered until the next training, so each worker finds the one that leads by itself.
+        `stay` is this process's membership between trainings. No view is entered until the next training, so each
+        worker finds the one that leads by itself.
         """
         mesh = stay.mesh
         client = stay.client
@@ -524,6 +542,10 @@ def _route_in(loop: "Loop") -> Route:
 
 
 def _route_after(stay: Stay) -> Route:
+    """Return this worker's route for asking how far the main worker is, between trainings.
+
+    The main worker is then the first in the order of succession that is still there.
+    """
     gone = stay.gone()
     main_id = next(worker_id for worker_id in stay.successors if worker_id and worker_id not in gone)
     return route_to(main_id, stay.client.worker_id, stay.worker_ids, gone)

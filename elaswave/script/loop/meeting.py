@@ -60,9 +60,9 @@ class Meetings:
             self._tell(self._neighbours, PASSED_TAG, self._last_passed)
 
     def _attend(self, call: str, *, is_ready: Callable[[], bool]) -> None:
-        """Wait until this worker `is_ready` and all others have come to this meeting, or until it is to leave.
+        """Wait until this worker `is_ready` and all others have come to this barrier or gather.
 
-        Raises DeadlineExceeded.
+        The wait also ends if this worker is to leave. Raises DeadlineExceeded, which names the script's `call`.
         """
         self.count += 1
         number = NUMBER.pack(self.stay.training_index, self.count)
@@ -111,6 +111,7 @@ class Meetings:
         return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.stay.worker_ids)
 
     def _branches(self) -> tree.Branches:
+        """Return this worker's parent and children in the tree of the workers that are left after the training."""
         return tree.branches_of(self._mesh.worker_id, self.stay.worker_ids, self.stay.gone())
 
     def _tell(self, worker_ids: Iterable[str], tag: int, note: bytes) -> None:

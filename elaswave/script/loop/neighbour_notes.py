@@ -42,6 +42,10 @@ class Neighbours(NamedTuple):
 
 
 def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
+    """Return which workers hold copies of this one's variables, and whose copies it holds.
+
+    Each worker gets `copies` holders, at least one, which are chosen by failure domain.
+    """
     from elaswave.state.zero import ring  # a loop of the script's own needs nothing of that package
 
     holders = ring.holders(workers.domains_of(workers.ids), max(1, copies))
@@ -50,7 +54,10 @@ def neighbours_in(workers: ActiveWorkers, copies: int) -> Neighbours:
 
 
 def row_for(note: bytes, num_workers: int) -> Row:
-    """Return a note as its row in base64, or True if it is too large for that and follows the reports."""
+    """Return a note (a worker's encoded variables) in base64, to be sent with the reports that all exchange.
+
+    Returns True if it is too large for that, and is sent to the neighbours afterwards.
+    """
     return len(note) * num_workers > ROWS_BYTES_MAX or base64.b64encode(note).decode()
 
 

@@ -34,7 +34,7 @@ OTHER_ACCUMULATION = (
 def planned_steps(run_folder: Path, weights_digest: int) -> int | None:
     """Return the length of the first loop of the earlier run that has committed these weights.
 
-    Returns None if the events of that run aren't found.
+    It helps to infer that run's step size. Returns None if the events of that run aren't found.
     """
     quoted_digest = f'"{weights_digest:016x}"'.encode()
     for run in folders.runs_before(run_folder)[:RUNS_MAX]:
@@ -54,6 +54,7 @@ def _contains(path: Path, text: bytes) -> bool:
 
 
 def _planned_in(path: Path) -> int | None:
+    """Return the number of steps in the run's config at the head of a file of events; None if it isn't there."""
     with path.open("rb") as file:
         events, _ = parse_lines(file.read(HEAD_BYTES))
     config = next((event.get("config") for event in events if event.get("kind") == "run"), None)

@@ -110,7 +110,10 @@ class Once:
         return result
 
     def get_shared(self, name: str, span: Span, work: Callable[[], Any], saved: Path | None = None) -> Any:
-        """Return a result that the batches of several steps may use; see `OnceStore.get`, and `reseed`."""
+        """Return the result kept under `name`, or else that of `work`, for the batches of all steps in `span`.
+
+        `saved` is a checkpoint's folder that may have it; see `OnceStore.get`. Call `reseed` afterwards.
+        """
         computation = self._computation
         assert computation is not None
         self.is_used = True
@@ -148,9 +151,14 @@ class Once:
     # -- samples for replays -----------------------------------------------------------------------------------
 
     def _key(self, line: str) -> str:
+        """Return the key of a calling line's samples in the journal, which also names the training and the loop."""
         return f"{self._member.training_index} {self._status.index} {line}"
 
     def _note_sample(self, samples: Samples, key: str, result: Any) -> None:
+        """Add a result to `samples`, if the journal has no sample for `key` yet.
+
+        A replay gets the samples in place of calling the work. Only a few are kept, and none that is too large.
+        """
         replay = self._replay
         if replay.lacks_sample(key) and len(samples.setdefault(key, [])) < SAMPLES_MAX:
             encoded = replay.encode(result, SAMPLE_BYTES_MAX)
@@ -184,6 +192,7 @@ class Once:
         return self._replay.decode(samples[0]) if samples else load()
 
     def begin_stand_in(self) -> None:
+        """Start a batch of a replay, whose calls of `step.once` get their samples from the first one on."""
         self._replayed_calls.clear()
 
     def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:

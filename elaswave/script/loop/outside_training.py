@@ -96,7 +96,7 @@ class OutsideTraining:
 
     @property
     def _stay(self) -> Stay | None:
-        """The membership that this process has behind a training, also where the next one has not begun."""
+        """The membership that this process has in the job between trainings; None if no training has ended yet."""
         return current_stay() if self._member.has_finished else self._member.stay
 
     def _is_main(self) -> bool:
@@ -120,6 +120,10 @@ class OutsideTraining:
 
 
 def _work_and_write_result(work: Callable[[], Any], path: Path) -> Any:
+    """Call `work`, and write its result or error as JSON to the file that the other workers wait for.
+
+    Returns the result as they will read it.
+    """
     path.parent.mkdir(exist_ok=True)
     try:
         text = json.dumps([work(), ""])

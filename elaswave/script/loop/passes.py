@@ -73,9 +73,9 @@ def _layout_of(value: Any) -> list[Any]:
 
 
 def after_pass(reports: Sequence[Report]) -> Knowledge:
-    """Return what is known of a round's collectives after a pass, given the reports of its ranks.
+    """Return the results of a round's collectives after a pass, and how many are certain, given each rank's calls.
 
-    A call is settled if all calls before it were answered rightly on every rank.
+    A round has one batch of each rank. A result is certain if all calls before it were answered rightly on every rank.
     """
     by_call = [*zip(*(report.calls for report in reports), strict=False)]
     results = [Result(calls[0].name, [call.value for call in calls]) for calls in by_call]

@@ -50,7 +50,10 @@ FAULTS = (
 
 
 def notice_for(revision: int, traits: Collection[Trait]) -> str:
-    """Return the line for a run that resumes a checkpoint of this revision; it is empty if no fault concerns it."""
+    """Return the warning that lists the corrected faults which may have affected a checkpoint; empty if none has.
+
+    `revision` is that of the checkpoint's rules, see `corrections`, and `traits` say what kind of run it is.
+    """
     subjects = [fault.subject for fault in FAULTS if revision < fault.gone_in and fault.trait in (None, *traits)]
     if not subjects:
         return ""

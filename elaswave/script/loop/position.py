@@ -44,6 +44,10 @@ def position_for_script(loop: "Loop") -> dict[str, Any]:
 
 
 def _position(loop: "Loop") -> dict[str, Any]:
+    """Return where the loop is in its steps and data, with the seed and rules needed to go on from there.
+
+    The present step counts as done once all its batches are computed.
+    """
     step = loop.present_step
     is_computed = step is not None and step.whole
     return {

@@ -111,6 +111,7 @@ class RankSnapshots:
         self._told = set[str]()
 
     def begin_loop(self) -> None:
+        """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
         self._own.begin()
         if len(self._loop.kept.objects) != self._num_kept:
             self._num_kept = len(self._loop.kept.objects)
@@ -125,14 +126,19 @@ class RankSnapshots:
     # -- at a meeting ------------------------------------------------------------------------------------------
 
     def capture(self, *, is_limited: bool = True) -> Capture:
+        """Return what has changed of this rank's variables since the last commit, unseen by the journal.
+
+        With `is_limited` the scan saves time; otherwise it compares everything.
+        """
         with self._loop.replay.unrecorded():
             return self._own.capture(is_limited=is_limited)
 
     def offer(self, meeting: Meeting, capture: Capture | None = None, *, may_read: bool = True) -> Row:
-        """Return this rank's row for a meeting, with the changes of its variables.
+        """Return this rank's changed variables as a row to exchange, so that its neighbours get a copy of them.
 
-        All ranks then call `receive` or `settle_meeting` with the rows. The row is False if this rank would have to
-        wait for a device, and may not.
+        `meeting` is the place in the step, and `capture` has the changes if they were captured before. All ranks then
+        call `receive` or `settle_meeting` with the rows. The row is False if this rank would have to wait for a device,
+        and `may_read` is false.
         """
         loop = self._loop
         reads: Sequence[PendingRead] = ()
@@ -180,9 +186,9 @@ class RankSnapshots:
         return self.point is not None and self.point.serial[:-1] == members
 
     def settle_meeting(self, rows: Sequence[Row]) -> bool:
-        """Make a meeting the safe point if all ranks could leave their values, and return whether they could.
+        """Receive and commit the variables that the ranks have offered in `rows`; return False if some rank could not.
 
-        Collective; raises PeerLost.
+        On success this place is the safe point, from which a replacement goes on. Collective; raises PeerLost.
         """
         if not all(rows):
             self._pending = None
@@ -194,7 +200,11 @@ class RankSnapshots:
         return True
 
     def commit(self) -> None:
-        """Make the pending meeting the safe point, once all ranks have come to it and have left their values."""
+        """Make the last exchange of variables the safe point, from which a replacement goes on.
+
+        This updates the copies of the neighbours' variables, and clears the logged results. Call it once all ranks have
+        come there and have left their values.
+        """
         pending = self._pending
         self._pending = None
         if pending is None or not pending.rows:
@@ -220,7 +230,7 @@ class RankSnapshots:
         self.name_too_large(pending.capture.left_out)
 
     def name_too_large(self, paths: Collection[str]) -> None:
-        """Warn once of the lasting variables among these paths that are too large to be copied."""
+        """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
         if untold := sorted(self._own.too_large.intersection(paths) - self._told):
             self._told.update(untold)
             if self._loop.is_main:
@@ -235,6 +245,7 @@ class RankSnapshots:
             self.results.append(copy_of(result))
 
     def note_norm(self, call_site: str, norm: Any) -> None:
+        """Log the gradient norm that a clipping call has returned, so that a replacement gets the same one there."""
         self.norms.append((call_site, copy_of(norm)))
 
     def note_update(self) -> None:
@@ -250,7 +261,8 @@ class RankSnapshots:
     def sample_at(self, place: str) -> None:
         """Take digests of the variables at a place behind the backward pass, if a sample is due.
 
-        Every rank must come to this place.
+        They show which variables differ between the ranks for only a part of the step. Every rank must come to this
+        place.
         """
         if self._samples.visit(place):
             capture = self.capture()
@@ -261,7 +273,8 @@ class RankSnapshots:
     def settle(self, serials: Sequence[Any]) -> None:
         """Bring all survivors to the newest safe point after a failure. Collective.
 
-        A survivor that was interrupted in a meeting takes its values, if another one has passed it.
+        `serials` has the number of each survivor's safe point. A survivor that was interrupted in an exchange of
+        variables takes its values, if another one has completed it.
         """
         newest = max(serials, key=lambda serial: serial or [])
         if serials.count(newest) == len(serials):
@@ -275,6 +288,7 @@ class RankSnapshots:
             self.commit()
 
     def _encoded(self) -> dict[int, bytes]:
+        """Return the encoded variables of this rank and its neighbours at the safe point, by rank."""
         held = {rank: values.encode() for rank, values in self._held.items()}
         return held | {self._loop.ranks.own: self._own.committed.encode()}
 
@@ -308,6 +322,7 @@ class RankSnapshots:
         return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""
 
     def _present_values(self, capture: Capture) -> RankValues:
+        """Return this rank's committed variables with the changes of a capture applied. This may wait for a device."""
         with self._loop.replay.unrecorded():
             finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
             return values_of(self._own.committed.encode(), capture.encode())
@@ -429,6 +444,7 @@ class RankSnapshots:
         return [path for path in self._own.arrays_compared_in_part() if path in changed]
 
     def _name_compared_in_part(self, ranks: Sequence[int], paths: Sequence[str]) -> None:
+        """Warn that these ranks may lack a recent change in variables that are too large to be compared whole."""
         if paths:
             worker_log.warning(COMPARED_IN_PART.format(rank=", ".join(map(str, ranks)), paths=format_paths(paths)))
 
@@ -439,6 +455,7 @@ class RankSnapshots:
                 worker_log.warning(NOT_SET.format(rank=loop.ranks.own, paths=format_paths(failed)))
 
     def stored_paths(self) -> set[str]:
+        """Return the paths of the variables that `for_checkpoint` has of any rank."""
         return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}
 
 

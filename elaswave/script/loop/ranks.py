@@ -198,6 +198,7 @@ class Ranks:
     # -- real or imitated --------------------------------------------------------------------------------------
 
     def begin_loop(self, size: int) -> None:
+        """Prepare for a loop whose batches belong to `size` ranks (0: to none), and track the ranks' variables."""
         self.size = size
         self.sharded.begin_loop()
         if size > 1 or self.sharded.size:
@@ -225,11 +226,15 @@ class Ranks:
         )
 
     def _switch(self, main_rank: int | None) -> None:
+        """Make the ranks real, with the view's `main_rank` as the script's rank 0; or with None, imitate them."""
         if main_rank != self.mode.main_rank:
             self.adopt_mode(self.mode.version + 1, main_rank)
 
     def adopt_mode(self, version: int, main_rank: int | None) -> None:
-        """Switch to a mode if it is newer than the present one. That voids a pass that is under way."""
+        """Switch between real and imitated ranks, if this `Mode` is newer than the present one.
+
+        A pass that is under way must then begin anew.
+        """
         if version <= self.mode.version:
             return
         self.mode = Mode(version, main_rank)
@@ -249,7 +254,7 @@ class Ranks:
         self.mode = Mode(version, main_rank)
 
     def follow_journal(self, main_rank: int | None) -> None:
-        """Set the mode in a replay to the one that the journal has recorded."""
+        """Make the ranks real or imitated in a replay, as the journal has recorded; see `Mode` for `main_rank`."""
         self.mode = Mode(0, main_rank)
 
     def begin_step(self) -> None:
@@ -304,7 +309,10 @@ class Ranks:
         }
 
     def recover(self, reports: Sequence[Mapping[str, Any]]) -> None:
-        """Let all survivors have what one of them has got before the failure; raises PeerLost."""
+        """Bring all survivors to the newest safe point, and the most results of collectives, that any of them has.
+
+        `reports` has the `report` of each after a failure. Raises PeerLost.
+        """
         loop = self._loop
         loop.collectives.recover([report["collectives"] for report in reports])
         if not self.are_several:
@@ -363,6 +371,7 @@ class Ranks:
                 loop.workers.recover()
 
     def _let_successor_join(self) -> None:
+        """Invite the main worker's successor to join, if this worker leads and one is awaited; then poll briefly."""
         loop = self._loop
         if main_tasks.awaits_successor(loop) and loop.is_main:
             leader.invite(loop)
@@ -384,7 +393,14 @@ class Ranks:
             self._let_successor_join()
 
     def _give_up(self, ranks: str, why: str, *, is_stopped: bool, is_in_collective: bool) -> None:
-        """End the wait for missing ranks: imitate them, or save and end if the script can't go on so. Collective."""
+        """End the wait for missing ranks: imitate them, or save and end if the script can't go on so. Collective.
+
+        Args:
+            ranks: the missing ranks, as text for messages.
+            why: the reason why the wait is over.
+            is_stopped: the job has been told to stop.
+            is_in_collective: the script waits in a collective outside of batches.
+        """
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
         own_obstacle = str(self.obstacle or "") if loop.status.is_computing else ""
@@ -422,6 +438,7 @@ class Ranks:
         sys.exit(exit_status(loop.member))
 
     def _save_and_end(self, why: str) -> NoReturn:
+        """Write a last checkpoint if possible, and raise LaunchError, as the script needs a rank that is missing."""
         loop = self._loop
         caveat = loop.late_refusal.close_open_step() or self._lost_changes
         self.is_waiting = bool(self.size)  # so that the checkpoint has the values of the safe point

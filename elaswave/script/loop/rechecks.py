@@ -88,7 +88,10 @@ class Rechecks:
         return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
-        """Return the checks of a step: the referee's, as far as this loop can repeat batches."""
+        """Return which batches of a step are computed again to detect wrong results.
+
+        They are those that the referee has drawn, as far as this loop can repeat batches.
+        """
         checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
         ranks = self._loop.ranks
         if checks is NO_CHECKS:
@@ -146,7 +149,7 @@ class Rechecks:
         return [number for number in self._checks_of(step, num_batches).batches[turn : turn + 1] if number is not None]
 
     def begin_training(self) -> None:
-        """Start the referee on an initial worker, with a digest of the initial state unless that is sharded.
+        """Start the checks for wrong results on an initial worker, with a digest of the initial state if unsharded.
 
         A sharded state would lack shards if fewer workers started the script.
         """
@@ -158,6 +161,10 @@ class Rechecks:
         self.referee.begin_training(digest_state if loop.engine.computes_alone else None)
 
     def begin_pass(self, step: int, num_batches: int, *, is_first: bool) -> None:
+        """Plan the checks of a new pass, and drop an inquiry that an abandoned step has left open.
+
+        `is_first`: it is the step's first pass.
+        """
         if is_first:
             self.num_compared = 0
         if self.referee.docket.inquiry is not None:  # of a step that was abandoned
@@ -208,6 +215,7 @@ class Rechecks:
 
     @property
     def is_checked(self) -> bool:
+        """Whether any batch of the present pass is computed again, for a check or to settle a disagreement."""
         return bool(self._checks.batches) or self.referee.docket.inquiry is not None
 
     @property
@@ -253,7 +261,9 @@ class Rechecks:
         return self._rule_on(finding, chance=1.0)
 
     def doubts_processor(self, failed_proofs: Sequence[int | None]) -> bool:
-        """Return whether a batch that hasn't repeated its gradients leads to an inquiry, and isn't refused.
+        """Return whether a failed determinism check points to a faulty processor, rather than to the script.
+
+        All workers then compute that batch in an inquiry, and the script isn't refused.
 
         `failed_proofs` has, for each worker, the number of a batch that has failed the determinism check, or None.
         Only one worker may have one: state that a script carries, or a kernel, would hit several.
@@ -261,7 +271,10 @@ class Rechecks:
         return sum(number is not None for number in failed_proofs) == 1 and self.reviews_proofs
 
     def review_proofs(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
-        """Return a ruling that opens an inquiry if `doubts_processor` holds for these failed determinism checks."""
+        """Return a ruling that lets all workers compute a batch whose determinism check has failed on just one of them.
+
+        Returns None unless `doubts_processor` holds, which also explains `failed_proofs`.
+        """
         if not self.doubts_processor(failed_proofs):
             return None
         workers = self._loop.workers
@@ -302,14 +315,24 @@ class Rechecks:
         return referee.set_inquiry(loop.workers, disputed)
 
     def _evidence(self, digests: Sequence[int], team: int) -> Evidence:
+        """Return this worker's evidence for an inquiry, in which all compute a disputed batch to find the faulty one.
+
+        `digests` are those of its team's computations, the last one with logged operations. A team is one worker, or a
+        model-parallel group.
+        """
         *repeated, logged = digests
         earlier = self._disputed_results if self._disputing_ids == self._loop.workers.ids else ()
         return Evidence(earlier=earlier, repeated=repeated, log=self._log, logged=logged, team=str(team))
 
     def audits_sums(self, reports: Sequence[Mapping[str, Any]]) -> bool:
+        """Return whether the reduction of this pass's gradients is checked, which all workers must have asked for."""
         return all(report.get("audits_sums") for report in reports)
 
     def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
+        """Compare the digests of the gradient reduction among the workers, and return a ruling if it was wrong.
+
+        `own_digests` is None if this pass has no such check.
+        """
         if own_digests is None:
             return None
         finding = self.referee.compare_sums(self._loop.workers, own_digests)
@@ -366,7 +389,8 @@ class Rechecks:
 def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> list[dict[str, list[int]]]:
     """Return for each team, by batch, the digest of each computation.
 
-    It combines those that the team's partners have reported of their own gradients.
+    A team is `partners` consecutive workers that compute a batch together. Its digest combines those that they have
+    reported of their own gradients.
     """
     results = [report.get("results", {}) for report in reports]
     teams = [results[first : first + partners] for first in range(0, len(results), partners)]

@@ -79,6 +79,11 @@ class LateRefusal:
             worker_log.error(f"the state could not be saved: {describe_failure(failure)}")
 
     def _save_after_refusal(self, folder: Path, error: ElasWaveError) -> None:
+        """Save the last state if an error of elaswave ends the job for a refusal, or for a script's error elsewhere.
+
+        Marks in the run `folder` tell of other workers. Nothing is saved for a refusal after which the script may fall
+        back.
+        """
         has_ended_by_error = type(error) is LaunchError and (folder / FAILED_FILE).exists()
         is_refused = is_refusal(error) or (folder / REFUSED_FILE).exists()
         if has_ended_by_error or (is_refused and not this_worker.may_fall_back):
@@ -126,9 +131,14 @@ class LateRefusal:
         return bool({*workers.ids} & {*self._loop.member.client.newest_view.worker_ids()} - {workers.own_id})
 
     def _saved_file(self, folder: Path) -> Path:
+        """Return the file in the run folder that marks the present step as saved after a script's error."""
         return folder / f"{FAILED_FILE}-after-step-{self._loop.member.step}"
 
     def _save_last(self, folder: Path) -> None:
+        """Mark in the run folder that the job ends, and save this worker's part of the last state.
+
+        An unsharded state is saved only by the first worker that comes here.
+        """
         is_first = _create(folder / REFUSED_FILE) and not self._saved_file(folder).exists()
         self._save_share(folder, is_first=is_first)
 

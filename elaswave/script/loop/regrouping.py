@@ -29,7 +29,11 @@ class Regrouping:
         self._workers = loop.workers
 
     def restore(self, times: dict[str, float]) -> RecoveryFields | None:
-        """Continue with the members of a view just entered; returns None on a new member, which lacks the state."""
+        """Find out who has the state in a view just entered, and bring those members to the same point. Collective.
+
+        Returns the fields for the recovery's event, or None on a new member, which lacks the state. `times` gets the
+        duration of this phase.
+        """
         world = self._member.world()
         engine = self._loop.engine
         workers = self._workers

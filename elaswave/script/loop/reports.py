@@ -76,7 +76,11 @@ class Reports:
         num_rechecked: int,
         when_counted: Callable[[Callable[[], None]], None],
     ) -> None:
-        """Record a committed step, and what the script has logged; later if a device still digests the weights."""
+        """Write the events of a committed step and of what the script has logged.
+
+        `when_counted` gets the function that writes them, and has it called once no failure can take the step back.
+        They are written later if a device still digests the weights.
+        """
         member = self._member
         is_exact = member.config.training.numerics is not Numerics.FAST
         rechecked: RecheckFields = {"rechecked": num_rechecked} if num_rechecked else {}

@@ -100,6 +100,7 @@ class ShardedRanks:
 
     @property
     def _has_point_of_last_step(self) -> bool:
+        """Whether the ranks' variables that this worker holds were left after the last step, and no earlier one."""
         return self._place is not None and self._place._replace(worker_ids=self._loop.workers.ids) == self._here
 
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
@@ -111,6 +112,7 @@ class ShardedRanks:
 
     @property
     def _capture(self) -> Capture | None:
+        """The variables that `capture_behind` has captured, if they belong to the present step; otherwise None."""
         step, capture = self._behind_step or (None, None)
         return capture if step is self._loop.present_step else None
 
@@ -147,6 +149,7 @@ class ShardedRanks:
             self._note_point(arriving)
 
     def _note_point(self, place: Place) -> None:
+        """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
         point = self._loop.ranks.snapshots.point
         assert point is not None
         self._point = Point(point.serial, place.step, place.worker_ids.index(self._loop.workers.own_id))
@@ -244,6 +247,7 @@ class ShardedRanks:
             self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
 
     def _collect_safe_point(self) -> None:
+        """Gather the ranks' variables as they were left after the last step, for the next checkpoint. Collective."""
         snapshots = self._loop.ranks.snapshots
         point = self._point if self._has_point_of_last_step else None
         known = {} if point is None else snapshots.known_values(point.rank, range(self.size))
@@ -308,6 +312,7 @@ class ShardedRanks:
             self._loop.engine.end_at_snapshot(f"the job lacks a rank, as no replacement has come, and {obstacle}")
 
     def _restart_or_end(self, why: str) -> NoReturn:
+        """Save the last step and restart all workers from it, or raise LaunchError if not all ranks can restart."""
         if (num_coming := self._num_coming()) is None:
             self._loop.engine.end_at_snapshot(f"{why}; and no replacement is coming")
         self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)

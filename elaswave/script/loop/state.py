@@ -88,6 +88,7 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
 
 
 def _traits_of(loop: "Loop") -> list[Trait]:
+    """Return which kinds of run this is, to choose the corrected faults that a resumed run is warned of."""
     has_ranks = loop.corrections.workers > 1
     applies = {
         Trait.FRAMEWORK: has_ranks,
@@ -127,6 +128,7 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
 
 
 def _whole_script_state(loop: "Loop") -> dict[str, Any]:
+    """Return the checkpoint's entries about the script: its journal, its variables, and those of each rank."""
     ranks = loop.ranks
     values = loop.script.stored()
     is_ahead = ranks.sharded.is_script_ahead

@@ -69,7 +69,14 @@ class Steering:
         self._behind_training: Site | None = None
 
     def site_of(self, call: str, frame: FrameType | None, *, num_outputs: int, is_of_metric: bool) -> Site:
-        """Return the site of the call that runs in a frame; see `first_escape`."""
+        """Return the record of the place at which a frame calls a collective, made at the first call from there.
+
+        The script's source is then analysed for whether it does more than log the result; see `first_escape`.
+
+        Args:
+            num_outputs: how many of the call's first arguments it writes to.
+            is_of_metric: a metric object makes the call.
+        """
         is_monitored = is_of_metric and self.monitors_metric_object
         key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in _stack(frame))
         if key in self._sites:
@@ -117,7 +124,10 @@ class Steering:
         self.finding = self.obstacle
 
     def begin_step(self) -> None:
-        """Raise NotElastic if a further training loop follows a result that has lacked a rank."""
+        """Raise NotElastic if training goes on, still without a rank, after a collective that has lacked that rank.
+
+        Such a result was tolerated only because no further step seemed to follow.
+        """
         if not self._loop.boundaries.lacks_ranks:
             self._last_complete_step = self._loop.member.step
         elif self._behind_training is not None:

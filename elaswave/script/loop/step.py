@@ -128,6 +128,7 @@ class Step(SharedBatches):
         return self._counts
 
     def _journal_entry(self) -> list[int | None]:
+        """Return the values of this step's event in the journal, from which a replay recreates the step."""
         loop = self._loop
         position = self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch
         return [*position, loop.member.size, loop.ranks.mode.main_rank, loop.ranks.sharded.had_all]
@@ -198,6 +199,7 @@ class Step(SharedBatches):
             yield batch
 
     def _begin_pass(self) -> Sums:
+        """Reset all parts of the loop for a new pass over this step's batches, and return the empty gradient sums."""
         loop = self._loop
         if not self.passes:
             loop.unused_gradients.check(loop.epochs.batches_per_step)
@@ -239,7 +241,10 @@ class Step(SharedBatches):
                 sums = self._loop.gradients.open()
 
     def _begin_anew(self, sums: Sums, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
-        """Forget all batches that were computed; see `BatchCollectives.begin_anew`."""
+        """Forget all batches that were computed in this pass, so that they are computed again.
+
+        `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
+        """
         loop = self._loop
         sums.begin(len(self.batches))
         loop.buffers.discard_batches()
@@ -341,9 +346,14 @@ class Step(SharedBatches):
         sums.accumulate(of_rank.weight, is_last=True, may_overwrite=False)
 
     def _weight_of_gradients(self) -> float:
+        """Return the weight with which the present gradients enter the sums.
+
+        It is the batch's own, or that of its rank's first batch if the rank adds up several.
+        """
         return self._rank_gradients.weight or self._weight
 
     def _fill_last_round(self) -> None:
+        """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
         loop = self._loop
         size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
         loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.size)
@@ -382,6 +392,7 @@ class Step(SharedBatches):
             del loop.rechecks.pending[0]
 
     def _compute(self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None) -> Iterator[Any]:
+        """Let the script compute a batch, and keep the digests of its gradients if it `is_compared` in a check."""
         loop = self._loop
         loop.gradients.begin_batch(is_compared=is_compared)
         yield from self._hand_out(number, batch, watcher)
@@ -432,7 +443,10 @@ class Step(SharedBatches):
         return NoCommunication() if loop.must_prove and loop.engine.computes_alone and has_process_group() else None
 
     def _hand_out(self, number: int, batch: Any, watcher: Watcher) -> Iterator[Any]:
-        """Let the script compute a batch."""
+        """Yield a batch to the script, with generators seeded by its `number`, and its collectives answered.
+
+        `watcher` is a context that sees the batch's operations, if any.
+        """
         loop = self._loop
         drawn_as = min(number, len(self.batches) - 1)  # a filler draws what the last batch does
         loop.seed_generators(self.number, self.passes, drawn_as)
@@ -610,7 +624,7 @@ class Step(SharedBatches):
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
-        """Enforce a ruling and begin the pass anew, and return whether there was a ruling.
+        """Enforce a ruling of the checks for wrong results and begin the pass anew; return False if there is none.
 
         If a member fails before all know the ruling, the others come to it again, or to another one.
         """

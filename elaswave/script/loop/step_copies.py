@@ -104,7 +104,10 @@ class StepCopies:
     # -- in a replacement --------------------------------------------------------------------------------------
 
     def take(self, copies: Sequence[Any] | None, step: int) -> None:
-        """Take what a survivor's `of_safe_point` has returned, within the script's `backward`."""
+        """Take a survivor's copies of a step's gradients and weights, in a replacement within the script's `backward`.
+
+        `copies` is what `of_safe_point` has returned; if it is None, warn that this worker has only newer values.
+        """
         self.are_in_use = copies is not None
         self._is_at_safe_point = self.are_in_use
         self._copies = Copies(*copies or ())
@@ -137,6 +140,7 @@ class StepCopies:
                 parameter.copy_(self._updated.pop(parameter))
 
     def end_use(self) -> None:
+        """Stop giving the script the copied gradients and weights, as this replacement's catch-up is over."""
         self.are_in_use = False
         self._is_at_safe_point = False
         self._updated = {}

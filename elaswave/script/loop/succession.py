@@ -43,6 +43,7 @@ class Points:
         self._times = Counter[str]()
 
     def pass_site(self, loop: "Loop", site: str) -> Point:
+        """Count that the script passes a call site, and return a name for this visit that a replay gives it, too."""
         if (place := loop.replay.place) != self._place:
             self._place = place
             self._times.clear()
@@ -114,6 +115,10 @@ class Leader:
             self.forget_state()
 
     def _open(self, loop: "Loop") -> Handover | None:
+        """Return the folder through which this worker talks to the main worker's successor; None if there is none.
+
+        The user is told once that the job waits for that successor.
+        """
         view = loop.member.client.newest_view
         if view.successor is not None and view.main != self._told_of:
             self._told_of = view.main
@@ -161,6 +166,10 @@ def wait_a_moment(loop: "Loop") -> None:
 
 
 def _state_of(loop: "Loop") -> dict[str, Any]:
+    """Return what the main worker's successor needs to take over in the midst of a step.
+
+    That is the script's variables and tracker runs, and for an unsharded model the kept objects and the gradients.
+    """
     kept = loop.kept
     state = {"values": loop.script.stored(is_in_step=True), "main": loop.script.main_values.state()}
     if loop.engine.computes_alone:
@@ -248,6 +257,7 @@ class Successor(SuccessorRole):
         loop.after_handover()
 
     def _load(self, loop: "Loop", state: dict[str, Any]) -> None:
+        """Load the survivor's state from `_state_of`: kept objects, gradients, variables and tracker runs."""
         if "kept" in state:
             loop.kept.load_extra_state(state["beside"])
             loop.kept.load(state["kept"])
@@ -259,10 +269,12 @@ class Successor(SuccessorRole):
             loop.script.main_values.load(state["main"])
 
     def _answer(self, *, has_ended: bool) -> None:
+        """Tell the waiting survivor that this successor has come as far as it can, or `has_ended` the script."""
         if self._handover is not None and self._name:
             self._handover.answer(self._name, Answer(self.result, has_ended))
 
     def note_joined(self) -> None:
+        """End the successor's special role once it has joined the job, and ask for a successor of its own."""
         if self.is_on_its_way():
             self._has_joined = True
             self.is_main = False

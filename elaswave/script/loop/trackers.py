@@ -42,6 +42,7 @@ class Trackers:
         return {name: run for name, run in self.find_run_ids().items() if self.run_ids.get(name) != run} or None
 
     def learn(self, reports: Sequence[Mapping[str, str] | None]) -> None:
+        """Add the run ids that the logging worker has reported, and leave them for the main worker's successor."""
         for run_ids in filter(None, reports):
             self.run_ids |= run_ids
             self._tell_successor()

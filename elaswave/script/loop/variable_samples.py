@@ -25,6 +25,7 @@ class VariableSamples:
         return self._visits[place].bit_count() == 1
 
     def add(self, place: str, values: RankValues, paths: Iterable[str]) -> None:
+        """Store digests of the variables at `paths` for this visit of a place, to be compared with a neighbour's."""
         digests = {path: values.records[path].digest() for path in paths if path in values.records}
         self._digests[f"{place} {self._visits[place]}"] = digests
 
