@@ -49,7 +49,10 @@ def sizes_by_identity(loader: DataLoader, sizes: Sequence[int], seed: int) -> di
 
 
 def sizes_of_stream(loader: DataLoader, sizes: Sequence[int], bookmarks: Any, *, seed: int, per_step: int) -> list[int]:
-    """Return those of the batch sizes that agree with a stream's bookmarks."""
+    """Return those of the candidate batch sizes with which an earlier run may have read a stream.
+
+    `bookmarks` are that run's saved read positions, and `per_step` its batches per step.
+    """
     if not bookmarks:
         return [*sizes]
     if isinstance(bookmarks, Mapping):
@@ -65,7 +68,10 @@ def sizes_of_stream(loader: DataLoader, sizes: Sequence[int], bookmarks: Any, *,
 
 
 def _reaches_bookmark(loader: DataLoader, seed: int, lanes: int, bookmarks: Mapping[str, list[Any]]) -> bool:
-    """Return whether a lane has the same batch at its last bookmark if it is read from the one before."""
+    """Return whether the loader's batch size fits the saved read positions (`bookmarks`) of a sharded stream.
+
+    It does if a lane has the same batch at its last bookmark as when it is read from the one before.
+    """
     lane = min(bookmarks, key=int)
     epoch, batches_read, *_ = bookmarks[lane][-1]
     digests = set[str]()

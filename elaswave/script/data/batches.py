@@ -184,14 +184,17 @@ class Batches:
             self.forget_order()
 
     def _begin_pass(self, passes: int) -> None:
+        """Call the `set_epoch` of iterable data before its pass with this number, if it is to be called."""
         stream: Any = self._loader.dataset
         if (number := self._number_for_dataset(passes)) is not None:
             stream.set_epoch(number)
 
     def _number_for_dataset(self, epoch: int) -> int | None:
+        """Return the argument for the data set's `set_epoch` in an epoch; None if no call is to be made."""
         return self._dataset_epoch(epoch) if hasattr(self._loader.dataset, "set_epoch") else None
 
     def reseed(self, seed: int) -> None:
+        """Switch to another seed, and drop the order, the loader's processes and the stream reader of the old one."""
         if seed != self._seed:
             self.close()
             self._seed = seed
@@ -241,6 +244,7 @@ class Batches:
         return hashlib.sha256(b"".join(map(_bytes_of, parts))).hexdigest()[:16] if parts else ""
 
     def _probed_leaves(self) -> Iterator[Any]:
+        """Yield the parts of a few evenly spaced samples, from which the digests that identify the data are made."""
         data = SeededBatches(self._loader, self._seed)
         size = len(cast(Sized, self._loader.dataset))
         for number in sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)}):
@@ -353,6 +357,7 @@ class Batches:
         return itertools.takewhile(lambda later: order.get(later[1]) is not None, self._upcoming(position))
 
     def _request_for(self, position: BatchPosition) -> list[Any]:
+        """Return a batch's position followed by its sample indices, as `SeededBatches.__getitems__` takes them."""
         epoch, number = position
         indices = self._order_of(epoch).get(number)
         if indices is None:

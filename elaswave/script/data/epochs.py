@@ -102,7 +102,10 @@ class LoopRequest:
         return size if size is None or self.limit is None else min(size, self.limit)
 
     def epochs_after(self, steps_before: int, size: int | None) -> Epochs:
-        """Return the steps of the loop if it begins after step `steps_before`; by default one epoch."""
+        """Return the steps of the loop if it begins after step `steps_before`; by default one epoch.
+
+        `size` is the number of batches in an epoch, or None if unknown. Raises ConfigError for invalid arguments.
+        """
         epochs = self.epochs
         steps = self.steps
         size = self.limited(size)
@@ -129,7 +132,10 @@ class LoopRequest:
         )
 
     def batch_after(self, steps: int, per_step: int, size_of: Callable[[int, range], int | None]) -> BatchPosition:
-        """Return the position of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
+        """Return the position of the batch after the first `steps` steps of the loop, of `per_step` batches each.
+
+        `size_of` returns an epoch's number of batches; see `Batches.size`.
+        """
         epoch = self.first_epoch
         while True:
             number = steps * per_step

@@ -89,6 +89,7 @@ class HeldObject(NamedTuple):
     holder: "HeldObject | None"
 
     def way_back(self) -> Iterator["HeldObject"]:
+        """Yield this object, its holder, that one's holder and so on, up to the root of the search."""
         reached: HeldObject | None = self
         while reached is not None:
             yield reached
@@ -162,6 +163,7 @@ def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
 
 
 def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]]:
+    """Yield, with names, what may lead from a function to a random generator: its closure, defaults and globals."""
     code = function.__code__
     yield from zip(code.co_freevars, function.__closure__ or (), strict=True)
     yield "defaults", (function.__defaults__, function.__kwdefaults__, vars(function))
@@ -172,6 +174,10 @@ def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]
 
 
 def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
+    """Yield, with names, what may lead from a class to a random generator: its attributes and bases.
+
+    Of an installed class, only generators that lie directly in it or in its module are taken.
+    """
     name = module_of(kind)
     module = getattr(sys.modules.get(name), "__dict__", {})
     is_installed = name != "__main__" and not is_user_code(module.get("__file__"))

@@ -69,6 +69,10 @@ class InterleavedLoader:
         return self._read(self.passes, self._snapshot)
 
     def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
+        """Yield the batches of a pass that were not given yet, from each process in turn, reading on from `start`.
+
+        After each round in which all processes tell their states, these become the snapshot to resume from.
+        """
         reader = ProcessReader(self._loader, self._seed, self._num_lanes)
         reader.bookmarks = {str(index): [[epoch, *state]] for index, state in enumerate(start.lanes)}
         batches_read = start.batches
@@ -100,6 +104,7 @@ class ProcessLane(Lane):
     repeats = False
 
     def _take_shards(self) -> Any:
+        """Return a copy of the whole stream; `datasets` itself then picks the shards of this loader process."""
         info = get_worker_info()
         assert info is None or info.id == self._index, "a loader gives requests to its processes in turn"
         return self._data.shard(1, 0, False)  # a copy, which takes the state

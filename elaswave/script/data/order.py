@@ -145,6 +145,7 @@ class LongOrder(Order):
         return self._window[number - self._start] if number < self._start + len(self._window) else None
 
     def _read_up_to(self, number: int, forget_before: int = 0) -> None:
+        """Read the sampler until batch `number` is in memory or the epoch ends; drop those before `forget_before`."""
         while True:
             while self._window and self._start < forget_before:
                 self._window.popleft()
@@ -162,6 +163,10 @@ class SamplerReader:
     """
 
     def __init__(self, loader: Any, seed: int, epoch: int) -> None:
+        """Seed all generators that the sampler may use by the epoch, call its `set_epoch`, and ask for its length.
+
+        So every worker reads the same order.
+        """
         self._loader = loader
         self._seed = seed
         self.epoch = epoch

@@ -188,10 +188,10 @@ def is_resumable(data: Any) -> bool:
 
 
 def count_lanes(data: Any, per_round: int) -> int:
-    """Return into how many lanes a stream is divided; 0 if every worker must read all of it.
+    """Return into how many lanes (groups of shards that are read separately) a stream is divided.
 
-    The number divides `per_round`, so that the same lanes come again after so many batches. Raises NotElastic for a
-    stream that is split by rank.
+    With 0, every worker must read all of it. The number divides `per_round`, so that the same lanes come again after so
+    many batches. Raises NotElastic for a stream that is split by rank.
     """
     split = getattr(data, "_distributed", None)
     if split is not None and split.world_size > 1:
@@ -255,6 +255,10 @@ class ShardedStream(Stream):
         return self._batches[position]
 
     def _note_progress(self, progress: LaneProgress) -> None:
+        """Note for the next `report` that a lane has begun a new pass first, or lags behind the one that has.
+
+        From this the workers learn that the lanes differ in length.
+        """
         if progress.passes > self._lead.passes:
             self._news.setdefault("lead", [*progress])
         elif progress.lags_behind(self._lead):
@@ -264,9 +268,11 @@ class ShardedStream(Stream):
         self._prefetcher.close()
 
     def report(self, *, is_first: bool = True) -> Any:
+        """Return this worker's new read positions and news of uneven lanes, for all to `learn`; None if none."""
         return [self._new_bookmarks, self._news] if self._new_bookmarks or self._news else None
 
     def learn(self, reports: Sequence[Any]) -> None:
+        """Keep each lane's last two read positions from all workers' reports, and note if the lanes are uneven."""
         for bookmarks, news in filter(None, reports):
             for lane, state in bookmarks.items():
                 # a lost worker's batches may start before the last state
@@ -292,6 +298,7 @@ class Lane:
     repeats = True
 
     def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
+        """Open lane `index` of so many `lanes`, at its start or at what the method `state` has returned."""
         self._data = data
         self._index = index
         self._num_lanes = lanes
@@ -304,6 +311,7 @@ class Lane:
         self._begin_pass(states.from_text(text) if text and not self._has_ended else None)
 
     def _take_shards(self) -> Any:
+        """Return the part of the stream that has this lane's shards, and keep `datasets` from splitting it again."""
         STREAM_SHARDS.check()
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
         if get_worker_info() is not None:
@@ -478,6 +486,7 @@ class WholeStream(Stream):
         return state and [self._epoch, self._batches_read, self._passes, state]
 
     def learn(self, reports: Sequence[Any]) -> None:
+        """Keep the read position that the first worker has reported, and the one before it, to resume from."""
         bookmark = next(filter(None, reports), None)
         if bookmark:
             self.bookmarks = [*self.bookmarks, bookmark][-2:]  # a lost worker's batches may start before the last state
@@ -563,6 +572,7 @@ class SeededSamples(IterableDataset):
         return self._read(start, self.passes - 1)
 
     def _read(self, start: Mapping[str, Any], passes: int) -> Iterator[Any]:
+        """Yield the samples of pass number `passes` from the saved state `start` on, each with seeded generators."""
         info = get_worker_info()
         if start["data"] is not None:
             self._data.load_state_dict(start["data"])
