@@ -70,6 +70,7 @@ def object_of(node: ast.expr, variables: Mapping[str, Any]) -> Any:
 
 
 def callee_of(call: ast.Call, variables: Mapping[str, Any]) -> Callee:
+    """Return the function that a call in the source refers to, looked up in `variables` without running code."""
     function = object_of(call.func, variables)
     if isinstance(call.func, ast.Attribute):
         return Callee(function, object_of(call.func.value, variables), call.func.attr)
@@ -77,6 +78,7 @@ def callee_of(call: ast.Call, variables: Mapping[str, Any]) -> Callee:
 
 
 def effect_of(callee: Callee) -> Effect:
+    """Return whether a function is known to only log its arguments, or only to compute a new value from them."""
     function, owner, name = callee
     modules = _modules_of(callee)
     if function is print or any(_only_logs(module, name) for module in modules):

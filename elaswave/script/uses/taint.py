@@ -40,9 +40,10 @@ class Escape(Exception):
 
 
 def first_escape(frame: FrameType, *, num_outputs: int, is_monitored: IsMonitored) -> str:
-    """Return the file and line at which the result of a frame's running call escapes; empty if it is only logged.
+    """Return the file and line at which the script uses the result of a frame's running call for more than logging.
 
-    The call also writes to its first `num_outputs` arguments.
+    The result is empty if it is only logged. The call also writes to its first `num_outputs` arguments. `is_monitored`
+    tells by a metric's name whether the framework acts on it.
     """
     try:
         _follow_upwards(frame, num_outputs, is_monitored)
@@ -92,6 +93,14 @@ class Flow:
         num_outputs: int = 0,
         depth: int = 0,
     ) -> None:
+        """Prepare the analysis of a scope.
+
+        Args:
+            variables: the objects that the scope's names refer to, by which called functions are found.
+            source: the call whose result is tainted; None in a function that was entered from another scope.
+            num_outputs: how many of that call's first arguments it writes to.
+            depth: the number of calls that were followed to get here.
+        """
         self._scope = scope
         self._variables = dict(variables)
         self._is_monitored = is_monitored
@@ -140,6 +149,7 @@ class Flow:
             self._statement(statement)
 
     def _statement(self, node: ast.stmt) -> None:
+        """Update the tainted names by one statement, and raise Escape if it uses a tainted value in a forbidden way."""
         match node:
             case ast.Assign(targets, value):
                 self._assign(targets, self._value(value))
@@ -179,6 +189,7 @@ class Flow:
         self._tainted = after
 
     def _loop(self, node: ast.For | ast.While) -> None:
+        """Analyse a loop's body again and again, until the set of tainted names stops growing."""
         outer_jumps = self._at_jumps
         self._at_jumps = set()
         before = None
@@ -195,6 +206,7 @@ class Flow:
         self._branches(is_tainted, [node.orelse, []])
 
     def _with(self, node: ast.With) -> None:
+        """Analyse a `with` statement. A file from `open` counts as a log, so tainted values may be written to it."""
         for item in node.items:
             self._require(not self._value(item.context_expr))
             match item:
@@ -218,11 +230,16 @@ class Flow:
     # -- variables ---------------------------------------------------------------------------------------------
 
     def _taint(self, name: str) -> None:
+        """Mark a variable as holding a tainted value. Raises Escape if another scope can see that variable."""
         self._require(name not in self._scope.shared)
         self._tainted.add(name)
         self._ever_tainted.add(name)
 
     def _assign(self, targets: Iterable[ast.expr], is_tainted: bool) -> None:
+        """Taint or clear the targets of an assignment; for an attribute or item, taint the object that holds it.
+
+        Whatever is assigned under a tainted condition is tainted.
+        """
         is_tainted |= self._is_conditional
         for target in targets:
             match target:
@@ -240,7 +257,10 @@ class Flow:
                     self._change(holder)
 
     def _change(self, holder: ast.expr) -> None:
-        """Let an object take in a tainted value. It must be new, or a caller's, so that all its readers are known."""
+        """Record that a tainted value is stored in an object, such as a list that it is appended to.
+
+        Raises Escape unless the object is new or a caller's, so that all its readers are known.
+        """
         if isinstance(holder, ast.Subscript):  # its entries must be new, too
             holder = holder.value
             values = self._scope.bindings[self._own_name(holder)]
@@ -268,7 +288,11 @@ class Flow:
         return is_apart or node is self._source or effect_of(callee) is Effect.COMPUTES
 
     def _overwrite(self, output: ast.expr, seen: frozenset[str] = frozenset()) -> None:
-        """Let the source write to a tensor that this scope has computed or was given, and so to all that it views."""
+        """Taint a tensor that the analysed call writes to in place, and all tensors of which it is a view.
+
+        Raises Escape unless this scope has computed it or was given it. `seen` has the names that were followed
+        already.
+        """
         match output:
             case ast.Call(ast.Attribute(base, method)) if method in VIEWS:
                 self._overwrite(base, seen)
@@ -291,6 +315,7 @@ class Flow:
     # -- expressions; each method returns whether the value is tainted -----------------------------------------
 
     def _value(self, node: ast.AST) -> bool:
+        """Analyse an expression, and return whether its value is tainted."""
         match node:
             case ast.Name(name):
                 return name in self._tainted or name in self.holders
@@ -348,10 +373,17 @@ class Flow:
         return True
 
     def _is_own_method(self, callee: Callee, receiver: ast.expr) -> bool:
+        """Return whether a call is of a Python method of an object that has taken in a tainted value.
+
+        Its source is then analysed, even if it has the name of a harmless method in `READING`.
+        """
         return type(callee.function) is FunctionType and getattr(receiver, "id", "") in self.holders
 
     def _enter(self, node: ast.Call, callee: Callee, receiver: ast.expr, tainted: Sequence[ast.expr]) -> None:
-        """Follow tainted arguments into a function."""
+        """Analyse the source of a called function, with the parameters tainted that get the `tainted` arguments.
+
+        Raises Escape at the call if a value escapes there, or the function can't be followed.
+        """
         function = callee.function
         scope = scope_of(function.__code__) if self._depth < DEPTH_MAX else None
         if scope is None or scope.signature is None:
@@ -381,6 +413,7 @@ def _arguments_of(call: ast.Call) -> list[ast.expr]:
 
 
 def _metric_names(call: ast.Call) -> list[str | None]:
+    """Return the metric names in a call of Lightning's `log` or `log_dict`; None for one that is no constant."""
     first = call.args[0] if call.args else None
     names = first.keys if isinstance(first, ast.Dict) else [first]
     return [str(name.value) if isinstance(name, ast.Constant) else None for name in names]
