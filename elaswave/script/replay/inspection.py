@@ -129,7 +129,10 @@ class Inspector:
 
     @property
     def num_settled_lines(self) -> int:
-        """The number of the journal's first lines that no later inspection will add to a skip."""
+        """The number of the journal's first lines that no later inspection will mark as skippable.
+
+        Only these are sent to new workers in advance.
+        """
         return self._loop.engine.num_final_lines if self._last is None else self._last.line
 
     @property
@@ -214,7 +217,11 @@ class Inspector:
         reports: Sequence[Report],
         present: Values | None,
     ) -> None:
-        """Add a skip to the journal if the workers' reports allow it; otherwise note what prevents the skip."""
+        """Let replays skip the steps between the `last` inspection and this one, if all workers' `reports` allow it.
+
+        Otherwise note what prevents the skip. `findings` has this worker's differences between the two, and `present`
+        its values, or None if they could not be read.
+        """
         num_steps = self._loop.member.step - last.step
         self._num_inspected_steps += num_steps
         if present is None or any(report.has_failed for report in reports):
@@ -293,13 +300,20 @@ class Inspector:
         return present, Inspection(loop.replay.journal.position, loop.member.step, structure, digests, positions)
 
     def _compare(self, last: Inspection, inspection: Inspection, present: Values | None) -> Findings:
+        """Return the paths whose structure, and those whose value, has changed from the `last` inspection to this one.
+
+        A change of structure keeps a replay from skipping the steps in between.
+        """
         if present is None or UNINSPECTED in last.structure:
             return Findings([UNINSPECTED], set())
         changed_values = self._loop.script.changes.settable_changes(present, last.digests)
         return Findings(differing_paths(last.structure, inspection.structure), changed_values)
 
     def _structure_of_job(self) -> Structure:
-        """Return the structure that a replay gets only by reading the journal's lines, or from the script's calls."""
+        """Return the facts about the job whose change keeps a replay from skipping steps, such as what is kept.
+
+        A replay gets them only by reading the journal's lines, or from the script's calls.
+        """
         loop = self._loop
         return {
             "job.keep": len(loop.kept.objects),
@@ -352,7 +366,10 @@ class Inspector:
     # -- skips ---------------------------------------------------------------------------------------------------
 
     def _skip_since(self, last: Inspection, inspection: Inspection, paths: Collection[str], present: Values) -> Skip:
-        """Return the skip from the `last` inspection to here, merged with a skip that ends where it begins."""
+        """Return the record by which a replay skips the steps since the `last` inspection.
+
+        It has the present values of the changed `paths`, and is merged with a skip that ends where it begins.
+        """
         loop = self._loop
         journal = loop.replay.journal
         assert loop.cursor.next_batch is not None
@@ -388,7 +405,10 @@ class Inspector:
 
 
 def _move_counters(skipped: SkippedSteps, *, by_rest: bool) -> None:
-    """Set the counters of the loops around `next` to their positions after a skip; raises Differs if they don't fit."""
+    """Set the counters of the loops around `next` to their positions after a skip; raises Differs if they don't fit.
+
+    `by_rest`: a range is only to have as many numbers left, as the script may count from a checkpoint of its own.
+    """
     stacks = stack.read_stacks()
     fits = stacks is not None and len(stacks.counters) == len(skipped.positions)
     pairs = zip(stacks.counters if stacks else (), skipped.positions, strict=False)

@@ -191,6 +191,7 @@ class Journal:
         }
 
     def _blocks_in(self, first: int, stop: int) -> Iterator[Block]:
+        """Yield compressed blocks with exactly the lines from `first` to before `stop`, including the newest lines."""
         start = max(0, bisect_right(self._blocks, first, key=_FIRST) - 1)
         for block in self._blocks[start:]:
             if max(first, block.first) < min(stop, block.stop):
@@ -216,6 +217,7 @@ class Journal:
 
 
 def without_skips(excerpt: Excerpt) -> Excerpt:
+    """Return an excerpt of the journal without its skips, so that a replay of it runs every step."""
     return {**excerpt, "skipped": _as_tensor([]), "skips": []}
 
 

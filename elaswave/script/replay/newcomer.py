@@ -63,7 +63,8 @@ class Newcomer:
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings this process further lines of the journal, or the state.
 
-        `can_join`: the script is between two steps.
+        It gets a survivor's events as the main worker's successor, or enters the job (after its wait as a standby), or
+        asks the others to admit it. `can_join`: the script is between two steps.
         """
         member = self._member
         if member.view is None and as_successor.get_events(self._loop):
@@ -100,6 +101,7 @@ class Newcomer:
         self._loop.move_to(step)
 
     def _print_progress(self, now_s: float) -> None:
+        """Log how far the replay has come, every `PRINT_EVERY_S` seconds; a shorter replay logs nothing."""
         replay = self._loop.replay
         if self._print_at_s is not None and now_s < self._print_at_s:
             return

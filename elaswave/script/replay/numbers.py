@@ -70,7 +70,10 @@ class Numbers:
         return noted
 
     def give(self, noted: Noted | None) -> None:
-        """Make tensors give the script the `noted` numbers; with None, they give their own, which are noted."""
+        """Make reads of tensors, such as `item()`, return the `noted` numbers of another worker, for a replay.
+
+        With None they return their own values, which are noted.
+        """
         self._given = None if noted is None else {call_site: deque(values) for call_site, values in noted.items()}
 
     def ask(self, tensor: torch.Tensor, caller: FrameType, compute: Callable[[], Any]) -> Any:

@@ -178,7 +178,7 @@ class RankCatchUp:
     def join_here(self, operand: Any = None) -> bool:
         """Join the job if the others wait at this place of the script, and return whether this process has joined.
 
-        The script is at a collective, or ends its training.
+        The script is at a collective, to which it gives the `operand`, or ends its training.
         """
         replay = self._loop.replay
         if replay.peek(takes_pending=True) is None or not (self.is_announced and replay.is_at_pending):
@@ -193,7 +193,10 @@ class RankCatchUp:
         return True
 
     def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
-        """Return the paths of the variables that must not be taken from the others, who are further in the script."""
+        """Return the paths of the variables that must not be taken from the others, who are further in the script.
+
+        `package` is the result of `RankSnapshots.for_replacements`.
+        """
         loop = self._loop
         paths = {*package["changed"], *package["differing"]}
         if (stored := package["values"].get(loop.ranks.own)) is not None:
@@ -202,6 +205,8 @@ class RankCatchUp:
 
     def go_on_for_real(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Take this rank's variables and gradients at the safe point, and leave the write sandbox.
+
+        `package` comes from the survivors' `RankSnapshots.for_replacements`, and `place` from `place_of_wait`.
 
         The kept objects have their state already. Behind the safe point, a further call only sets the weights back.
         """
@@ -295,7 +300,10 @@ class RankCatchUp:
             worker_log.warning(UNLIKE.format(rank=loop.ranks.own, paths=format_paths(sorted(paths)), step=step))
 
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
-        """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs."""
+        """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs.
+
+        The arguments are as for `go_on_for_real`.
+        """
         loop = self._loop
         if not self.is_for_real:
             self._take_values(package)

@@ -270,6 +270,7 @@ class Replay:
         self._is_ending = True
 
     def _end_line(self) -> None:
+        """Write the events that were recorded since the last line to the journal, as one new line."""
         if self._new_events:
             self.journal.write(self._new_events)
             self._note_samples(self._new_events)
@@ -344,6 +345,7 @@ class Replay:
         self._must_read_line = True
 
     def _note_samples(self, line: list[ReplayEvent]) -> None:
+        """Remember the samples of `step.once` results in a line of the journal, which a replay gives the script."""
         for event in line:
             if event.kind == ReplayKind.ONCE:
                 self.once_samples.update(event.values)
@@ -384,6 +386,7 @@ class Replay:
     # -- from other processes, and for them ----------------------------------------------------------------------
 
     def _choose_mode(self) -> None:
+        """Decide which steps this process's replay runs, once, when it gets its first lines."""
         if not self._has_mode:
             self._has_mode = True
             self.mode = modes.mode_for(self._setting, is_resuming=self.is_resuming)
@@ -422,7 +425,7 @@ class Replay:
         return json.dumps([*self._new_events, ReplayEvent(ReplayKind.PENDING, self.numbers.noted, has_ended)])
 
     def borrow(self, excerpt: Excerpt, events: str) -> None:
-        """Go on with what another worker's `lend` has returned, up to the midst of a step."""
+        """Add another worker's journal and unfinished line from its `lend`, to replay up to the midst of its step."""
         self.receive(0, excerpt)
         self.follow_unfinished(events)
 
@@ -434,7 +437,10 @@ class Replay:
         self._borrowed_line = line[:-1]
 
     def continue_unfinished(self) -> None:
-        """Make the borrowed events the start of this process's own line, once it has joined the others behind them."""
+        """Continue the journal line that the others had begun, once this process has joined them in its midst.
+
+        The events that it has replayed of that line become the start of its own record.
+        """
         self._new_events = self._borrowed_line if self._num_borrowed else []
         self._borrowed_line = []
         self._num_borrowed = 0
@@ -467,7 +473,10 @@ class Replay:
         self.expect(ReplayKind.TRAINING)
 
     def stored(self, skip_to_here: Callable[[], Skip | None]) -> dict[str, Any]:
-        """Return this training's part of the journal for a checkpoint; no lines if they are too large."""
+        """Return this training's part of the journal for a checkpoint; no lines if they are too large.
+
+        `skip_to_here` returns a skip for the steps since the last inspection, if a replay can leave them out.
+        """
         if self._is_off or self._stored_until == self._first_line:
             return {"journal": None}
         last_skip = skip_to_here() if self._stored_until == self.journal.position else None
@@ -496,4 +505,5 @@ class Replay:
 
 
 def _without_samples(line: list[ReplayEvent]) -> list[ReplayEvent]:
+    """Return a line's events without those that only carry samples of `step.once`, which a replay doesn't wait for."""
     return [event for event in line if event.kind != ReplayKind.ONCE]

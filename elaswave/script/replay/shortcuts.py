@@ -35,6 +35,7 @@ class Shortcuts:
         _Sleep.skip(_Sleep.is_skipped)
 
     def begin(self) -> None:
+        """Make `time.sleep` return at once and compiled code run eagerly, until `end`."""
         self.end()
         _Sleep.skip(True)
         self._taken = ExitStack()
@@ -77,6 +78,7 @@ def give_zero_gradients(parameters: Iterable[torch.Tensor]) -> None:
 
 
 def _zeros_like(tensor: torch.Tensor) -> torch.Tensor:
+    """Return zeros like a tensor. For a plain parameter on the CPU, they take no memory until they are written."""
     if type(tensor) is not torch.nn.Parameter or not tensor.is_cpu or not tensor.is_contiguous() or not tensor.numel():
         return torch.zeros_like(tensor)
     memory = torch.from_numpy(np.zeros(tensor.nbytes, np.uint8))  # the kernel makes its pages when they are written

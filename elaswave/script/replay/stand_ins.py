@@ -16,7 +16,10 @@ PARTS_MAX = 1_000  # of one object
 
 
 def form_of(value: Any) -> Any:
-    """Return what shows whether a loop counts: the value of an int, bool or str; else the type, and any length."""
+    """Return a summary of a value that changes if a loop counts or collects in it, but not if it only recomputes it.
+
+    That is the value of an int, bool or str; else the type, and a container's length.
+    """
     kind = type(value)
     return value if kind in COUNTED else (kind, len(value)) if kind in CONTAINERS else kind
 
@@ -60,6 +63,7 @@ class CountingProbe:
             self._is_counting[loop_key] = any(before.get(path, form) != form for path, form in self._forms().items())
 
     def _forms(self) -> dict[str, Any]:
+        """Return the lengths of the script's objects and the `form_of` their parts, to compare around a loop."""
         forms = dict[str, Any]()
         for reached in self._script_objects():
             forms |= {f"len({reached.path})": len(reached.entries or ())}

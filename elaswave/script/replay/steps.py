@@ -144,7 +144,10 @@ class ReplayedSteps:
         return values["index"] < loop.status.index or (values["epoch"] or 0) < loop.request.first_epoch
 
     def _is_at(self, beginning: Mapping[str, Any]) -> bool:
-        """Return whether the script's first loop is, by its epoch, the later loop of the others that begins here."""
+        """Return whether the script's first loop starts at the same later epoch as a loop that the journal has.
+
+        It then stands for that loop. `beginning` has the values of the journal's `LOOP` event.
+        """
         loop = self._loop
         return (
             not loop.replay.has_replayed
@@ -177,6 +180,7 @@ class ReplayedSteps:
         loop.commit()
 
     def commit(self, step: "Step") -> None:
+        """End a replayed step: take its commit from the journal, and move the loop behind it if it had a pass."""
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
@@ -236,6 +240,7 @@ class ReplayedSteps:
         return self._probes.hand_out(batches, caller) if loop.assignment.missing() else batches
 
     def may_count(self, caller: FrameType | None) -> bool:
+        """Return whether the loop over batches in this frame may count or collect, so that a replay must run it."""
         return caller is None or self._probes.may_count(caller)
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:

@@ -73,7 +73,11 @@ class Verification:
             self._digest = ""
 
     def record(self, *, is_noisy: bool) -> None:
-        """Write the reference of the last checkpoint, once that checkpoint is complete. Call it after each step."""
+        """Write the digest of the step after the last checkpoint into its folder, once that checkpoint is complete.
+
+        A resumed run is checked against it. Call this after each step. Nothing is written if the run `is_noisy`: its
+        kernels aren't deterministic.
+        """
         step = self._checkpoint_step
         checkpoints = self._member.checkpoints
         if step is None or not self._workers.is_first or is_noisy:
