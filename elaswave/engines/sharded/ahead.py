@@ -89,6 +89,7 @@ class RunAhead:
         self._num_passed = 0
 
     def note_vote(self) -> None:
+        """Expect one more agreement in this step: the vote on its batches, which doesn't rule out running ahead."""
         self._expected_agreements += 1
 
     def is_possible_after(self, step: Step) -> bool:
@@ -96,8 +97,6 @@ class RunAhead:
 
         Evaluations, files and the work of `job.on_main` rule that out; they are noticed because each needs an
         agreement.
-
-        Evaluations, files and the work of `job.on_main` rule that out; they show in that they all need an agreement.
         """
         loop = self._loop
         if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
@@ -134,7 +133,7 @@ class RunAhead:
             worker_log.warning(OTHER_WEIGHTS.format(step=step.number))
 
     def _count(self) -> None:
-        """Let the pending step count, if there is one, and write the events that were held back."""
+        """Make the pending step final, if there is one, and write the events that were held back for it."""
         pending = self.pending
         self.pending = None
         for write_events in pending.events if pending else ():
@@ -165,6 +164,7 @@ class RunAhead:
         self._engine.communicate(lambda: transit.queue(num_due))
 
     def after_batch(self) -> None:
+        """Remember how many collectives the batch had, so that the snapshot's chunks can be spread over them."""
         if self._loop.status.is_computing:
             self._num_per_batch = self._num_in_batch
             self._num_in_batch = 0
@@ -213,9 +213,10 @@ class RunAhead:
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
 
     def after_restoring(self, step: int, reports: Sequence[Mapping[str, Any]]) -> bool:
-        """Arrange to recompute the step after the restored `step`, if it has run already.
+        """Arrange to recompute the step after the restored `step`, if its code had run before its snapshot arrived.
 
-        Return false if it has run, but can't be offered again.
+        `reports`: each member's `report`. Return false if that step can't be offered again, as some script has left its
+        loop.
         """
         loop = self._loop
         computed = max((Recomputation(*report["computed"]) for report in reports if report["computed"]), default=None)

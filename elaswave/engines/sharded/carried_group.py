@@ -89,9 +89,10 @@ class CarriedGroup:
         self._group.barrier()
 
     def _combine(self, x: torch.Tensor, combine: Combine) -> None:
-        """Replace `x` in place by what `combine` makes of all ranks' tensors.
+        """Reduce or broadcast a flat tensor in place: replace `x` by what `combine` makes of all ranks' tensors.
 
-        After a failure, integers are unchanged.
+        Small tensors are gathered whole; of large ones, each rank combines one part. After a failure, integers are
+        unchanged.
         """
         if self.size == 2 or self.size * x.nbytes <= GATHERED_BYTES_MAX:
             rows = x.new_empty(self.size, len(x))

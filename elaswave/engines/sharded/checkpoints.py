@@ -57,9 +57,11 @@ def _spans(sizes: Sequence[int]) -> list[Span]:
 def read_rows(
     folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
 ) -> torch.Tensor:
-    """Read shard `index` of a layout from a checkpoint of any layout.
+    """Read the flat shard number `index` of a layout from a checkpoint of any number of workers.
 
-    `stored_sizes`: the checkpoint's `unit_sizes`, if they differ from the layout's.
+    Args:
+        table: the places of the checkpoint's pieces, if they have been read already.
+        stored_sizes: the checkpoint's `unit_sizes`, if they differ from the layout's.
     """
     rows = torch.empty(layout.size(index), dtype=torch.uint8)
     read_into(folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: rows})], table)
@@ -69,7 +71,11 @@ def read_rows(
 def checkpoint_part(
     unsharded: Any, leaves: tuple[states.ShardedLeaf, ...], grid: Grid, index: int, writers: str, manifest: Manifest
 ) -> CheckpointPart:
-    """Return what a worker writes to a checkpoint besides its flat shard; see `ShardVersion`."""
+    """Describe part `index` of a checkpoint: all that a worker needs to write it, except the shard's bytes.
+
+    `unsharded` is the state with marks in place of its sharded tensors, which `leaves` describe; see `ShardVersion`.
+    `writers` names the job, view and layout, so that only parts of one save are joined.
+    """
     cut_as = layout(leaves, grid)
     return CheckpointPart(
         index=index,
@@ -107,6 +113,10 @@ def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
 
 
 def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Tensor], path: Path) -> Outcome:
+    """Write several parts of a checkpoint, and merge their outcomes into one.
+
+    A survivor does this for failed workers while a model-parallel group is incomplete. `shards`: by number of the part.
+    """
     outcomes = [write(part, {MASTER: shards[part.index]}, path) for part in parts]
     first = next((outcome for outcome in outcomes if outcome.path), outcomes[0])
     written = first.part and first.part._replace(further=tuple(part.index for part in parts[1:]))
@@ -155,7 +165,10 @@ class RowSaver(checkpoints.StateSaver):
         return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
-        """Start to write a checkpoint of the script's framework in the background, unless one is being written."""
+        """Start to write a checkpoint of the script's framework in the background.
+
+        If an earlier one is still being written, this one is skipped, and the problem is noted.
+        """
         if self._of_script.is_writing:
             self._of_script.note_problem(step)
         else:
@@ -195,7 +208,11 @@ class RowSaver(checkpoints.StateSaver):
         return self._committed().step
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:
-        """Read a checkpoint's state with its marks. With `readers`, add a function that reads a shard."""
+        """Read a checkpoint's state, with placeholders ("marks") for its sharded tensors.
+
+        With `readers`, the workers that resume together, the state also gets a function that reads a shard, as
+        `SHARD_READER`.
+        """
         state = read_once(readers, partial(kept_file.read, folder, fills_marks=False))
         if (
             self._member.config.training.numerics is Numerics.COMPACT
@@ -213,7 +230,10 @@ class RowSaver(checkpoints.StateSaver):
         return state
 
     def _divided_as_model(self, folder: Path, stored: Sequence[states.ShardedLeaf]) -> tuple[states.ShardedLeaf, ...]:
-        """Return the checkpoint's leaves, divided among partners as the model is; raise ConfigError if one can't be."""
+        """Adapt the descriptions of a checkpoint's sharded tensors to this run's model parallelism.
+
+        So a run can resume with another expert parallelism. Raises ConfigError if a tensor is divided incompatibly.
+        """
         degrees = self._script_grid().degrees
         parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
         parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]

@@ -79,6 +79,10 @@ class ShardedEngine(LoopEngine):
     computes_alone = False
 
     def __init__(self, member: Member) -> None:
+        """Build the engine's parts, make the job torch's default process group, and patch torch for sharded tensors.
+
+        This happens before the script shards its model, so a standby may wait here for its rank and its GPU.
+        """
         self.kept = ShardedKept()
         super().__init__(member, self.kept)
         loop = self.loop
@@ -207,6 +211,7 @@ class ShardedEngine(LoopEngine):
         return True
 
     def suits_kept_models(self) -> bool:
+        """Return whether the job needs this engine: a kept model is sharded, or the training has begun with it."""
         return self.has_begun or bool(torch_fsdp.units_of(self.kept.modules))
 
     def give_way_to(self, other: LoopEngine) -> None:
@@ -218,6 +223,7 @@ class ShardedEngine(LoopEngine):
             other.keep(thing, copies)
 
     def _leave_torch(self) -> None:
+        """Remove this engine's process group and optimizer hooks from torch, before another engine takes over."""
         torch_fsdp.leave_group()
         self.kept.by_row.close()
         self.whole_steps.close()
@@ -246,9 +252,11 @@ class ShardedEngine(LoopEngine):
             workers.run_together(share)
 
     def share_unsharded(self, *, source: int, takes: bool, start: int = 0) -> None:
-        """Broadcast the states of the kept objects from number `start` on, without their sharded tensors.
+        """Broadcast the states of kept objects from rank `source`, without their sharded tensors. Collective.
 
-        With `takes`, this worker also loads the states.
+        Args:
+            takes: this worker loads the states that it receives.
+            start: the index of the first kept object to broadcast.
         """
         group = self.loop.workers.group
         unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
@@ -303,7 +311,10 @@ class ShardedEngine(LoopEngine):
     # -- the course of a step ----------------------------------------------------------------------------------
 
     def before_loop(self) -> None:
-        """Check the kept models and optimizers, learn their meshes, and take over the collectives of new units."""
+        """Check the kept models and optimizers before a training loop, and learn their device meshes.
+
+        The collectives of new FSDP2 units (parameters that are gathered together) are routed through this engine.
+        """
         kept = self.kept
         known_units = {id(unit) for _, unit in kept.units}
         kept.units = torch_fsdp.units_of(kept.modules)
@@ -352,6 +363,7 @@ class ShardedEngine(LoopEngine):
         module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
 
     def enter_loop(self, *, is_first_step: bool) -> None:
+        """Begin to train in a loop; if all workers begin here (`is_first_step`), take its first snapshot together."""
         self.has_begun = True
         self._first_step = self.member.step + 1
         if self.loop.status.is_founder and self.script_grid.exchanges_tokens:
@@ -369,6 +381,7 @@ class ShardedEngine(LoopEngine):
         self.rows.copy_state()
 
     def before_step(self, step: Step) -> None:
+        """Prepare for a step's code: unless it is replayed, save the script's variables so that it can be repeated."""
         self.has_begun = True  # also in a replay, where torch's process group answers alone
         self.rows.needs_all_ranks = False  # the script may keep an evaluation's iterator
         if not self.loop.replay.is_on:
@@ -378,6 +391,7 @@ class ShardedEngine(LoopEngine):
             self.whole_weights.before_step()
 
     def parameters_of_backward(self) -> list[torch.Tensor]:
+        """Return the parameters that backward gives gradients: FSDP2's gathered ones, and those that aren't sharded."""
         gathered = [part._unsharded_param for _, unit in self.kept.units for part in unit.fsdp_params]
         return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
 
@@ -389,7 +403,11 @@ class ShardedEngine(LoopEngine):
         self.ahead.before_batches()
 
     def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
-        """Add a unit's gradients to the sums; return whether the script is kept from reading `.grad`. See `Reduce`."""
+        """Add the gradients that backward has made for an FSDP2 unit to the step's sums; `Reduce` calls this.
+
+        `name` is that of the unit's module, and `rows` has a row for each shard. Return whether the script is kept from
+        reading the unit's `.grad`.
+        """
         if (sums := self.gradients.sharded_sums) is None:
             return False
         self.check_lockstep(f"reduces the gradients of {name}")
@@ -411,6 +429,7 @@ class ShardedEngine(LoopEngine):
         return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def after_batch(self) -> None:
+        """Finish the communication of the batch just computed; raise PeerLost if a member has failed during it."""
         self.launch_posted()
         self.mixed_gradients.after_batch()
         self.whole_weights.after_batch()
@@ -428,6 +447,10 @@ class ShardedEngine(LoopEngine):
         return [SideReport(self.rows.snapshots.note_arrival, self.ahead.learn)]
 
     def confirm_results(self) -> None:
+        """Raise PeerLost if a queued collective may have failed; call this before reporting what came of it.
+
+        In a loop over batches, also check that no other worker still waits to gather or reduce a block of the model.
+        """
         if self.rounds.all_batches:
             check_same_block(self.member, self.loop.workers.group, "needs no further block")
         self.member.carrier.confirm(self.loop.workers.group)
@@ -442,6 +465,7 @@ class ShardedEngine(LoopEngine):
         return True
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
+        """Free the gathered weights after a loop over batches; an abandoned step gets zero gradients to go on with."""
         self.kept.reshard()
         self.whole_weights.after_batches()
         self.headroom.note_peak()
@@ -458,6 +482,10 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Prepare an optimizer to step the local shards as plain tensors, unless it needs unsharded parameters.
+
+        In a step that is rechecked, it also steps a sample of the neighbours' shards.
+        """
         self.whole_weights.before_optimizer(optimizer)
         if optimizer in self.whole_steps:
             return
@@ -501,6 +529,10 @@ class ShardedEngine(LoopEngine):
         return loop.close_step()
 
     def _copy_new_rows(self, step: Step, *, may_travel: bool) -> None:
+        """Advance the loop's position past a finished step, and snapshot the new shards. Collective; raises PeerLost.
+
+        `may_travel`: the script may begin the next step while the snapshot is copied, if this step allows that.
+        """
         loop = self.loop
         may_travel = may_travel and self.ahead.is_possible_after(step)
         loop.comparison.commit()
@@ -513,7 +545,12 @@ class ShardedEngine(LoopEngine):
         self.headroom.note_step()
 
     def copy_rows(self, activity: str, *, may_travel: bool = False) -> None:
-        """Make the script's present tensors the snapshot of the last step. Collective; raises PeerLost."""
+        """Make the script's present tensors the snapshot of the last step. Collective; raises PeerLost.
+
+        Args:
+            activity: describes where the script is, which must be the same on all workers.
+            may_travel: the script may go on before the copies have arrived; see `ahead`.
+        """
         self.whole_weights.before_commit()
         is_compared = self.loop.compares_weights(self.member.step)
         weights = self.kept.start_digest(self.member.mesh.read) if is_compared else None
@@ -542,6 +579,10 @@ class ShardedEngine(LoopEngine):
             self.loop.script.return_to_step()
 
     def _recover_behind_step(self) -> None:
+        """Restore the last committed state once the code of an abandoned step has run to its end.
+
+        If the recovery took place within that step, the restored snapshot is only loaded again.
+        """
         loop = self.loop
         loop.present_step = None
         if self.rows.is_restored:
@@ -552,6 +593,10 @@ class ShardedEngine(LoopEngine):
         self.rows.is_restored = False
 
     def secure_step(self) -> None:
+        """Write the checkpoints that are due; after steps 1, 2, 4, 8... of a loop, look for tensors at risk.
+
+        These are tensors that the script carries between steps, but that no snapshot has.
+        """
         super().secure_step()
         steps_here = self.member.step - self._first_step + 1
         if steps_here.bit_count() == 1 and not self.has_vacancy:  # ever more rarely, as it takes a while
@@ -571,6 +616,11 @@ class ShardedEngine(LoopEngine):
         )
 
     def group_along(self, axes: str) -> Group:
+        """Return the group of the workers that differ from this one only along these axes of the `Grid`.
+
+        Outside of batches this also notes that the script has communicated, after which no standby can join its
+        batches.
+        """
         self.swap.has_communicated |= not self.loop.status.is_computing
         has_all = self.grid.stride(axes)[0] == self.grid.size
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
@@ -589,9 +639,10 @@ class ShardedEngine(LoopEngine):
     def carry_now(
         self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str, *, is_queued: bool = False
     ) -> None:
-        """Run a collective among the workers along some axes. Unlike `carry`, this raises PeerLost.
+        """Run a collective, `work`, among the workers along some axes of the `Grid`. Unlike `carry`, raise PeerLost.
 
-        The engine uses it for its own purposes.
+        The engine uses this for its own purposes. With `is_queued`, the collective is only queued in the device's
+        present stream.
         """
         transport = self.member.carrier.order if is_queued else self.member.carrier.carry
         group = self.group_along(axes)
@@ -662,6 +713,7 @@ class ShardedEngine(LoopEngine):
             self.communicate(lambda: check_same_block(self.member, self.loop.workers.group, activity))
 
     def check_not_ended(self, what: str) -> None:
+        """Raise ConfigError if the job has ended, as `what` the script does with its model needs the other workers."""
         if self.member.has_finished and self.grid.size > 1:
             why = "needs the other workers, but the job has ended: do it within `with ew.join() as job:`"
             raise ConfigError("a sharded model", what, why)
@@ -691,9 +743,9 @@ class ShardedEngine(LoopEngine):
         raise LaunchError(f"{why}. The job ends after step {self.member.step}. {self.member.checkpoints.advice()}")
 
     def note_loss(self) -> None:
-        """Note that a member has failed while the script computes.
+        """Note that a member has failed while the script computes, so that it can go on with invalid values.
 
-        Raises LaunchError if the script's present work can't be repeated.
+        Where nothing will be repeated (no step, batch or gather), the state is saved, and LaunchError is raised.
         """
         self.has_lost_member = True
         if not (self.abandon_step() or self.rounds.all_batches or self.whole_tensors.repeats):
@@ -783,9 +835,14 @@ class ShardedEngine(LoopEngine):
         return self.rows.have_copies
 
     def layout(self) -> list[Any]:
+        """Return what a new worker must know of the sharding: the script's grid, and sizes of snapshot buffers."""
         return [astuple(self.script_grid), self.swap.snapshot_sizes()]
 
     def adopt_layout(self, layout: Any) -> None:
+        """Adopt the `layout` of the members that have the state; a standby also begins to allocate snapshot buffers.
+
+        Raises Differs if this worker has built its model for another place in a model-parallel group.
+        """
         grid, snapshot_sizes = layout
         self.script_grid = Grid(*grid)
         self.rounds.adopt(self.script_grid)
@@ -830,6 +887,7 @@ class ShardedEngine(LoopEngine):
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 
     def holders_of_state(self) -> list[list[str]]:
+        """Return for each shard the ids of the workers that have it, as their own or as a snapshot."""
         if self.vacancy.plan is not None:
             return [*map(list, self.vacancy.plan.holders)]
         workers = self.loop.workers
@@ -841,6 +899,10 @@ class ShardedEngine(LoopEngine):
         return [*by_part.values()]
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
+        """Reshard the state for the present members, if they may have changed. All that have the state call this.
+
+        `is_new_view`: the workers have just formed their groups for a view, so standbys may be admitted first.
+        """
         if is_new_view and self.loop.workers.all_begin:  # the first snapshot alone may exceed a container
             memory_check.check_hosts(self)
         if is_new_view:

@@ -68,6 +68,7 @@ class FileShard(NamedTuple):
 
 
 def _elements_of(shape: torch.Size, num_shards: int, index: int) -> range:
+    """Return the flat elements that shard `index` has of a tensor of this shape."""
     rows = rows_of(shape[0], num_shards, index)
     width = math.prod(shape[1:])
     return range(rows.start * width, rows.stop * width)
@@ -89,6 +90,10 @@ def _present_shard(part: Any) -> FileShard:
 def _pieces_of_shards(
     numbers: tuple[int, ...], forms: tuple[Form, ...], places: tuple[tuple[int, int], ...]
 ) -> tuple[Piece, ...]:
+    """Describe the local shards of frozen parameters for `Digests.add_pieces`, each keyed by its number.
+
+    `forms`: their shapes and dtypes. `places`: for each, the number of shards and this worker's index.
+    """
     pieces = list[Piece]()
     for number, (shape, dtype), place in zip(numbers, forms, places, strict=True):
         elements = _elements_of(shape, *place)
@@ -123,6 +128,7 @@ class FrozenShard:
     whole_digest: int
 
     def read_into(self, target: torch.Tensor) -> None:
+        """Read the shard from its file into `target`; raise Differs if the file is missing or has changed."""
         if self.source.read(target) != self.own_digest:
             raise Differs(_why_changed("frozen weights", self.source.region))
 
@@ -145,6 +151,7 @@ class FrozenWeights:
         return [part for _, unit in self._kept.units for part in unit.fsdp_params]
 
     def numbers_by_memory(self, numbers: Collection[int]) -> dict[Hashable, int]:
+        """Return the numbers of these parameters by `memory_of`, so that `split_state` recognizes them in a state."""
         parts = self._parts()
         return {memory_of(parts[number].sharded_param): number for number in numbers}
 
@@ -153,9 +160,9 @@ class FrozenWeights:
         return {parts[number].sharded_param: shard.whole_digest for number, shard in shards.items()}
 
     def equal_to_files(self) -> list[int]:
-        """Return the numbers of the untrained parameters whose local shards equal their files.
+        """Return the numbers of the untrained parameters whose local shards equal the files they were loaded from.
 
-        The shards are compared as the script has made them.
+        Such parameters need no snapshots. The shards are compared as the script has made them.
         """
         if self._kept.grid.partners > 1:
             return []  # their parameters are cut twice
@@ -186,9 +193,10 @@ class FrozenWeights:
         return replace_frozen_marks(state, lambda number: with_rows(own_rows(parameters[number]), parameters[number]))
 
     def verify(self, group: Group, grid: Grid, whole_digests: Mapping[int, int | None]) -> dict[int, FrozenShard]:
-        """Check this worker's shards in a new grid against the digests of the whole parameters. Collective.
+        """Read this worker's frozen shards for a new grid from their files, check them, and return them by number.
 
-        When the job begins these are None, and the files decide. Raises Differs on workers with other files.
+        Collective. The digests of all shards must add up to `whole_digests`, those of the unsharded parameters. When
+        the job begins these are None, and the files decide. Raises Differs on workers with other files.
         """
         if not whole_digests:
             return {}
@@ -210,11 +218,10 @@ class FrozenWeights:
         return shards
 
     def _refuse_other_files(self, group: Group, part: Any, expected: int) -> NoReturn:
-        """Raise Differs on the workers whose file of a parameter is wrong; Unrecoverable if that singles out none.
+        """Raise Differs on the workers whose file of a parameter is wrong; Unrecoverable if all or none are wrong.
 
-        A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter.
-
-        A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter.
+        A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter, `part`, and
+        compares its digest with the `expected` one.
         """
         whole = _shard_of(part, 1, 0)
         name = self._kept.names_by_id()[id(part.sharded_param)]

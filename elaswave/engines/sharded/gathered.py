@@ -37,6 +37,7 @@ class _Gathered(DTensor):
 
     @classmethod
     def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # pyrefly: ignore
+        """Run any torch function on the unsharded copies in place of the gathered parameters."""
         args, kwargs = tree_map_only(cls, lambda parameter: _open[id(parameter)][1], (args, kwargs or {}))
         return function(*args, **kwargs)
 

@@ -79,7 +79,7 @@ class Grid:
         return self.tensor < self.partners
 
     def num_addends(self, num_batches: int) -> int:
-        """Return the most gradients that a step adds up for one parameter."""
+        """Return the most gradients that a step adds up for one parameter; exact sums leave room for so many."""
         fewest_partners = min(self.degrees) if self.experts > 1 else self.tensor
         return math.ceil(num_batches / self.batches) * self.partners // fewest_partners
 
@@ -108,7 +108,10 @@ class Grid:
         return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
 
     def rows_axes(self, num_shards: int) -> str:
-        """Return the axes along which a tensor with so many shards is sharded."""
+        """Return the axes of the workers among which a tensor with so many shards is sharded.
+
+        With expert parallelism, experts and dense layers are sharded among different workers.
+        """
         if not self.exchanges_tokens:
             return "shards"
         return "dense shards" if num_shards * self.tensor == self.num_parts else "expert shards"
@@ -126,7 +129,10 @@ class Grid:
         return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:
-        """Return the size of a mesh's dimension along some axes, and the distance between its ranks."""
+        """Return the size of a process group along some `axes`, and the distance between its ranks.
+
+        `axes` name the ways in which its workers differ, such as "shards"; empty for a group of one.
+        """
         of_batch = self.tensor * self.context
         distance, span = {
             "": (self.size, self.size),
@@ -166,9 +172,9 @@ class Grid:
 
 @lru_cache(maxsize=16)
 def fit_grid(wanted: Grid, workers: int) -> Grid:
-    """Return the grid for another number of workers.
+    """Return the grid that comes closest to the script's, `wanted`, for another number of workers.
 
-    No part is larger than wanted, if possible, and no model-parallel group is left over.
+    If possible, no shard is larger than in `wanted`. No model-parallel group is left over.
     """
     units = workers // wanted.partners
     least = units if wanted.replicas == 1 else min(wanted.shards, units)

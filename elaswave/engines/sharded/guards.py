@@ -37,7 +37,10 @@ class BatchGradients:
         self._watched: dict[nn.Parameter, torch.Tensor | None] = {}
 
     def expect(self, parameters: Iterable[nn.Parameter], *, counts: bool) -> None:
-        """Note that FSDP2 is about to set these gradients. Unless the step `counts`, the script may use them freely."""
+        """Note that FSDP2 is about to set the gradients of these parameters, so that `watch` accepts them.
+
+        `counts`: the step is valid. Otherwise, as after a failure, the script may use the gradients freely.
+        """
         for parameter in parameters:
             self._remove(parameter)
             parameter.grad = None
@@ -68,6 +71,7 @@ class BatchGradients:
         self._watched.clear()
 
     def _remove(self, parameter: nn.Parameter) -> None:
+        """Remove a parameter's placeholder gradient; raise NotElastic if the script has replaced it."""
         if parameter in self._watched:
             if self._watched.pop(parameter) is not parameter.grad:
                 _refuse_gradient(parameter)
@@ -126,6 +130,7 @@ class UnkeptTensors:
                 torch_fsdp.watch(tensor, partial(self._used, tuple(tensor.shape), refuses=refuses))
 
     def _used(self, shape: tuple[int, ...], *, refuses: bool) -> None:
+        """Raise NotElastic (if it `refuses`) or warn once, as a step has used a sharded tensor that isn't kept."""
         if self._is_in_step() and refuses:
             _refuse_unkept(shape)
         if self._is_in_step() and not self._has_warned and self._kept.rank == 0:

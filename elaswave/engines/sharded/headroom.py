@@ -77,6 +77,7 @@ class Headroom:
         self._peak_bytes = max(self._peak_bytes, peak_memory(self._member.device))
 
     def note_step(self) -> None:
+        """Record a completed step's peak memory and grid, from which the need of larger shards is estimated."""
         self.note_peak()
         grid = self._engine.grid
         self._proven_grid = min(self._proven_grid or grid, grid, key=lambda grid: (grid.shards, grid.size))
@@ -95,6 +96,10 @@ class Headroom:
             self._loop.waiting.end()
 
     def _own_fit(self, snapshot: ShardVersion) -> Fit:
+        """Estimate whether this device has room for a step, only the state, or nothing, with the present shards.
+
+        The estimate compares their growth with the memory that past steps have left unused.
+        """
         engine = self._engine
         device = self._member.device
         if not (total_bytes := memory(device).total_bytes):

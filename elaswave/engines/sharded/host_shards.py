@@ -42,6 +42,8 @@ class Handle(NamedTuple):
 
 
 class _Buffer:
+    """Reusable host memory for one flat shard, in a memory file that other workers of the node can map."""
+
     def __init__(self, device: torch.device) -> None:
         token = os.urandom(8).hex()
         self._file = Handle(os.getpid(), linux.memfd_create(f"{NAME}-{token}"), token)
@@ -70,6 +72,7 @@ class _Buffer:
             self.handle = self._file
 
     def take(self, num_bytes: int) -> torch.Tensor:
+        """Return the buffer's first bytes as a tensor; the buffer counts as used for as long as that memory is."""
         array = np.frombuffer(self.memory, np.uint8, num_bytes)
         self._user = weakref.ref(array)
         self.address = array.ctypes.data
@@ -116,6 +119,7 @@ class ShardMemory:
         return buffer.take(num_bytes)
 
     def handle_of(self, shard: torch.Tensor) -> Handle | None:
+        """Return the handle by which other workers of the node can map a shard; None if they can't."""
         used = (buffer for buffer in self._buffers if buffer.is_used)
         return next((buffer.handle for buffer in used if buffer.address == shard.data_ptr()), None)
 

@@ -84,6 +84,10 @@ class RoundAssignment(BatchAssignment):
         return math.ceil((len(self.all_batches) + self.num_fillers) / self._round_size)
 
     def own_batches(self) -> Iterator[bool]:
+        """Make this worker's batch of each remaining round the `current` one, and yield whether that round is the last.
+
+        A worker without a batch in a round repeats one that doesn't count, as the others need its shards.
+        """
         size = len(self.all_batches)
         offset = self.turn % self.batches_at_once
         firsts_of_group = range(self.turn - offset, size + self.num_fillers, self._round_size)
@@ -172,6 +176,10 @@ class ShardedKept(Kept):
             super().check_storable()
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
+        """Load a state into a kept object.
+
+        A module loads into its master weights, if it has any; an optimizer that steps local shards loads plain ones.
+        """
         if isinstance(kept_object, nn.Module):
             with self.module_states.loading(kept_object, state):
                 return super()._load_object(kept_object, state)
@@ -183,12 +191,14 @@ class ShardedKept(Kept):
             )
 
     def names_by_id(self) -> dict[int, str]:
+        """Return the names of the models' parameters, and of their master weights, by `id`."""
         self.reshard()
         names = super().names_by_id()
         with showing_masters(self.modules):
             return names | super().names_by_id()
 
     def parameters(self) -> list[nn.Parameter]:
+        """Return the parameters that may be trained, the unsharded ones first, as the gradient sums need them."""
         parameters = super().parameters()
         kinds = {*map(type, parameters)}
         return parameters if len(kinds) == 1 else sorted(parameters, key=is_sharded)
@@ -207,7 +217,10 @@ class ShardedKept(Kept):
         return not self.grid.coordinates(self.rank)[0]
 
     def spoken_for(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """Return the tensors whose local values this worker counts in a total, as no lower rank has the same values."""
+        """Return the tensors whose local values this worker contributes to a norm or sum over all workers.
+
+        Values that several workers have are counted only by the lowest rank.
+        """
         replica, _, partner = self.grid.coordinates(self.rank)
         if replica or not self.rank:
             return [] if replica else [*tensors]
@@ -232,6 +245,7 @@ class ShardedKept(Kept):
 
 
 def _speaks_for(leaf: states.ShardedLeaf, partner: int) -> bool:
+    """Return whether this partner of a model-parallel group counts its part of a tensor, as none before has it."""
     return leaf.is_divided or partner % leaf.partners == 0
 
 
@@ -272,6 +286,7 @@ class ShardedGradients(Gradients):
         engine.member.carrier.is_all_to_all = self._is_all_to_all
 
     def _axes_with_direct_sends(self) -> list[str]:
+        """Return `axes_with_direct_sends` for the present members, cached until they change."""
         engine = self._engine
         members = engine.loop.workers.ids
         if members not in self._with_direct_sends:
@@ -292,6 +307,10 @@ class ShardedGradients(Gradients):
         return any(grid.stride(axes)[0] > 1 and group.members == engine.group_along(axes).members for axes in wanted)
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+        """Return new gradient sums for the unsharded `parameters`, which come first, and the sharded ones.
+
+        `exponents`: those of the parameters' fixed-point scales.
+        """
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
         size = sum(not is_sharded(parameter) for parameter in parameters)
         self.close()
@@ -329,6 +348,10 @@ class ShardedGradients(Gradients):
         return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
 
     def sum_again(self) -> bool:
+        """Sum the retained gradients again, after their fixed-point scales did not fit. Raises PeerLost.
+
+        Return false if none are retained, so that the batches must be computed again.
+        """
         engine = self._engine
         loop = engine.loop
         if not self.are_retained:
@@ -349,19 +372,27 @@ class ShardedGradients(Gradients):
             self.sharded_sums.close()
 
     def restart(self, *, proven: bool) -> None:
-        """Forget an interrupted determinism check. `proven`, the same on all workers, tells that no other follows."""
+        """Forget a determinism check that a failure has interrupted.
+
+        `proven`: no further check is needed; it must be the same on all workers.
+        """
         self.is_proven = proven
         self._compared = []
         self._first_digests = None
         self._second_digests = None
 
     def remember_first_computation(self) -> None:
+        """Digest the sums of the determinism check's first computation of a batch, and clear them for the second."""
         super().remember_first_computation()
         assert self.sharded_sums is not None
         self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def prove(self, *, defers: bool = False) -> None:
+        """Digest the sums of the determinism check's second computation of a batch, to compare them with the first.
+
+        If it `defers`, or on a device, a later `check_proof` compares them.
+        """
         assert self.sharded_sums is not None
         if len(self._compared) == 1:
             self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
@@ -384,6 +415,7 @@ class ShardedGradients(Gradients):
         return super()._changes + INJECTED * self._engine.grid.mixes_gradients
 
     def check_proof(self) -> None:
+        """Raise NotElastic if the determinism check's two computations of a batch gave a parameter other gradients."""
         super().check_proof()
         if len(self._compared) < 2:
             return

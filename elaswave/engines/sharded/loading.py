@@ -33,9 +33,9 @@ def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torc
 
 
 def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> Any:
-    """Return the state with sharded tensors in place of its marks.
+    """Return a loadable state: `unsharded`, with its placeholders ("marks") replaced by sharded tensors from `rows`.
 
-    Weights are copied straight into their parameters.
+    Weights are copied straight into their parameters, so that the device doesn't hold them twice.
     """
     parameters = [part.sharded_param for _, unit in kept.units for part in unit.fsdp_params]
     memories = {*map(memory_of, parameters)}

@@ -40,6 +40,13 @@ class Master:
     """
 
     def __init__(self, whole: nn.Parameter, mesh_info: Any, device: torch.device, *, bf16: bool, offload: bool) -> None:
+        """Move the weight `whole` to `device`, and make its master from this worker's shard of it.
+
+        Args:
+            mesh_info: FSDP2's description of the workers that share the master.
+            bf16: the weight becomes bfloat16; its master is float32 if it is trained.
+            offload: the master lies on the host.
+        """
         given = whole.data
         is_narrowed = bf16 and given.is_floating_point()
         self.whole = whole
@@ -61,6 +68,7 @@ class Master:
         return whole.data[rows.start : rows.stop]
 
     def _new_shard(self) -> DTensor:
+        """Return this worker's shard of the unsharded weight as a DTensor, and set the sizes that FSDP2 would have."""
         shape = self.whole.shape
         rows = self._rows_in(self.whole).to(self.device, self._dtype)
         self.sharded_size = rows.shape
@@ -72,6 +80,7 @@ class Master:
         return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._rows_in(self.whole))
 
     def recut(self, mesh_info: Any) -> None:
+        """Reshard the master in place for other members, from the values of the unsharded weight."""
         self.mesh_info = mesh_info
         self.sharded_param.grad = None
         torch_fsdp.point_to(self.sharded_param, self._new_shard())
@@ -143,7 +152,10 @@ class Bucket:
 def add_masters(
     model: nn.Module, mesh: DeviceMesh, left_out: Container[nn.Parameter], *, bf16: bool, offload: bool
 ) -> None:
-    """Move a model's parameters to the mesh's device, one at a time, and give them masters. Nothing is sent."""
+    """Move a model's parameters to the mesh's device, one at a time, and give them sharded master weights.
+
+    Nothing is sent. Parameters that are `left_out` get none; for `bf16` and `offload`, see `Master`.
+    """
     wholes = [whole for whole in model.parameters() if whole not in left_out and master_of(whole) is None]
     if not wholes:
         return
@@ -174,6 +186,7 @@ def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
 
 
 def remove_masters(model: nn.Module) -> None:
+    """Free a model's master weights after its training, which leaves it a plain unsharded model."""
     for bucket in torch_fsdp.buckets.pop(model, ()):
         for master in bucket.fsdp_params:
             del _by_whole[id(master.whole)]

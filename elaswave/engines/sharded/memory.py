@@ -67,7 +67,10 @@ def least_device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> flo
 
 
 def shards_of_buffers(shards: int) -> int:
-    """Return the number of shards that the buffers for snapshots are sized for."""
+    """Return the number of shards that the buffers for snapshots are sized for.
+
+    A large job sizes them for one worker less, so that they need not be pinned anew after a failure.
+    """
     return shards - (shards >= SPARE_FROM)
 
 

@@ -41,7 +41,10 @@ def judge_devices(
 ) -> Verdict:
     """Return the verdict on whether a step fits in device memory, with a remedy if it may not.
 
-    `capacity`: the bytes of the smallest device. A resumed run keeps its numerics.
+    Args:
+        capacity: the bytes of the smallest device.
+        may_narrow: the job may take compact sums in place of exact ones.
+        is_resumed: the run resumes from a checkpoint, and so keeps its numerics.
     """
     needed = device_bytes(model, shards, numerics)
     if needed <= capacity:
@@ -60,6 +63,7 @@ def judge_devices(
 
 
 def _more_shards(model: ModelSize, numerics: Numerics, capacity: int) -> str:
+    """Return the advice for a model that doesn't fit: the fewest shards with which it would, if there are any."""
     counts = range(1, SHARDS_MAX)
     index = bisect_left(counts, True, key=lambda shards: device_bytes(model, shards, numerics) <= capacity)
     if index == len(counts):

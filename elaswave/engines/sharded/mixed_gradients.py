@@ -68,6 +68,10 @@ class MixedGradients:
         self.tell_factor: Callable[[float], None] = lambda _: None
 
     def before_loop(self) -> None:
+        """Wrap `torch.autograd.backward` if the job has context or expert parallelism.
+
+        Raises NotElastic if such a job trains a parameter that isn't sharded.
+        """
         engine = self._engine
         if not engine.script_grid.exchanges_tokens:
             return
@@ -90,12 +94,17 @@ class MixedGradients:
         self._weights = None
 
     def batch_weight(self) -> float:
+        """Return the weight with which the batch's gradients are summed: the mean of its model-parallel group.
+
+        Raises NotElastic if the backward pass has bypassed `torch.autograd.backward`.
+        """
         if self._weights is None and self._engine.is_live:
             reason = "has begun by another function, which can't weigh it"
             raise NotElastic("context or expert parallelism", "a backward pass", reason, "call loss.backward()")
         return self._weights.mean if self._weights else 1.0
 
     def after_batch(self) -> None:
+        """Forget the batch's weights; raise ConfigError if the script has called `step.weigh` after backward."""
         weights = self._weights
         self._weights = None
         if weights is not None and (step := self._loop.present_step) is not None and step._weight != weights.given:
@@ -133,9 +142,11 @@ class MixedGradients:
         return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
 
     def _factor(self, *, may_double: bool) -> float:
-        """Return the factor for the present batch's losses.
+        """Return the factor for the present batch's losses: its weight, relative to the mean of its group.
 
-        In the first backward pass of a batch, this takes one exchange between the hosts of the group.
+        In the first backward pass of a batch, this takes one exchange between the hosts of the group. `may_double`: the
+        determinism check may double the factor and halve the sums' weight, to find losses that inject their own
+        gradient.
         """
         engine = self._engine
         step = self._loop.present_step

@@ -38,7 +38,7 @@ class ModuleStates:
         self._hooked = dict[nn.Module, list[nn.Module]]()  # by kept module, its parts whose hooks are hidden
 
     def probe(self, modules: Sequence[nn.Module]) -> None:
-        """Find the modules whose states have other sharded tensors than their parameters."""
+        """Find the modules whose `state_dict()` hooks gather or copy sharded parameters, to hide those hooks later."""
         for module in modules:
             hooked = [part for part in module.modules() if any(_foreign_hooks(part, table) for table in HOOK_TABLES)]
             if not hooked or module in self._hooked:
@@ -73,6 +73,7 @@ class ModuleStates:
 
     @contextmanager
     def hooks_hidden(self, *modules: nn.Module) -> Iterator[None]:
+        """Remove in this context the `state_dict()` and loading hooks that `probe` has found in these modules."""
         parts = {part for module in modules for part in self._hooked.get(module, ())}
         tables = [(part, table, getattr(part, table)) for part in parts for table in HOOK_TABLES]
         for part, table, hooks in tables:
@@ -86,6 +87,7 @@ class ModuleStates:
 
 
 def _foreign_hooks(module: nn.Module, table: str) -> set[int]:
+    """Return the ids of the hooks that aren't torch's own, in the module's attribute named `table`."""
     hooks = getattr(module, table).items()
     return {key for key, hook in hooks if not str(getattr(hook, "__module__", "")).startswith("torch.")}
 

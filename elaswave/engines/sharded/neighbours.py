@@ -33,10 +33,10 @@ class Neighbours:
         self._verified = []
 
     def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
-        """Add twins of the neighbours' shards to an optimizer that is about to step, and return the step's callbacks.
+        """Let an optimizer that is about to step also step a sample of the neighbours' shards, to check their results.
 
-        Return None if this step isn't checked. An optimizer with hooks never is, as the script's hooks must not see
-        twins in some steps only.
+        The sample's parameters are the `Twins`. Return the step's callbacks, or None if this step isn't checked. An
+        optimizer with hooks never is, as the script's hooks must not see twins in some steps only.
         """
         engine = self._engine
         if not engine.loop.rechecks.checks_updates or has_step_hooks(optimizer) or engine.has_pending_step:
@@ -74,9 +74,9 @@ class Neighbours:
     def verify(
         self, optimizer: torch.optim.Optimizer, parameters: Mapping[int, Mapping[int, nn.Parameter]]
     ) -> Callable[[], None]:
-        """Digest each owner's `parameters` before the step, and return a function that digests them after it.
+        """Digest the inputs of an optimizer's step, and return a function that digests its outputs afterwards.
 
-        See `wrong_steppers`.
+        `parameters`: by rank of their owner, then by number. `wrong_steppers` compares the digests of all workers.
         """
         digests = Digests(self._engine.member.mesh.read)
         self._verified.append(([*parameters], digests))

@@ -45,6 +45,7 @@ class Alone:
             self.recv(x, src)
 
     def recv(self, x: torch.Tensor, src: int, tag: int = 0) -> None:
+        """Fill a tensor with made-up data from which torch's object collectives unpickle None."""
         if x.dtype is torch.uint8:
             x.view(-1).copy_(
                 torch.frombuffer(bytearray(NOTHING), dtype=torch.uint8).repeat(len(x.view(-1)))[: x.numel()]
@@ -96,6 +97,7 @@ class JobGroup(ElasticProcessGroup):
 
     @property
     def group(self) -> CarriedGroup | Alone:  # pyrefly: ignore [bad-override]
+        """The transport for the next operation: the real workers, or `Alone` if there are none or they can't answer."""
         engine = self._engine
         if not (engine.is_live and self._axes and self._alone.size > 1):
             return self._alone
@@ -263,6 +265,7 @@ def _first_tensor(value: Any) -> torch.Tensor | None:
 
 
 def _surviving_operation(name: str) -> Callable[..., dist.Work]:
+    """Return the `JobGroup` method for a collective, which checks its use and survives a worker's failure."""
     operation = getattr(ElasticProcessGroup, name)
 
     def method(self: JobGroup, *arguments: Any, **options: Any) -> dist.Work:

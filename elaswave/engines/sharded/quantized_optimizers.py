@@ -102,6 +102,7 @@ class Torchao:
         states.update({whole: _in_parts(states[whole]) for whole in wholes.values()})
 
     def first_state(self, whole: nn.Parameter, number: int, _index: int) -> dict[str, Any]:
+        """Return the initial state for an unsharded parameter of the group with this `number`, as plain tensors."""
         names = MOMENTS if self._optimizer.param_groups[number]["amsgrad"] else MOMENTS[:-1]
         return _in_parts({"step": torch.tensor(0.0), **{name: self._new_moment(whole, name) for name in names}})
 

@@ -43,7 +43,10 @@ class RowShards(Sequence[Ranges]):
         return self._known[part]
 
     def overlaps(self, part: int, num_shards: int) -> Iterator[tuple[int, Range]]:
-        """Yield a part's byte ranges in ascending order, each with the part that has it among `num_shards` shards."""
+        """Yield the byte ranges of one worker's `part` of the state, split for a resharding into `num_shards` shards.
+
+        They ascend, and each comes with the number of the part that has it in that other sharding.
+        """
         grid = self._grid
         for (num_rows, row_bytes, partners), first in zip(self._matrices, self._offsets, strict=False):
             index, partner = divmod(part, partners)
@@ -60,6 +63,7 @@ class RowShards(Sequence[Ranges]):
 
 @lru_cache(maxsize=4)
 def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
+    """Return which bytes of a state each worker's flat shard has; `leaves` describe the state's sharded tensors."""
     shards = RowShards(leaves, grid)
     return Layout(
         unit_sizes=shards.unit_sizes,
@@ -72,9 +76,10 @@ def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
 
 
 def divided_anew(stored: ShardedLeaf, parameters: Sequence[ShardedLeaf]) -> ShardedLeaf | None:
-    """Return how to divide a checkpoint's tensor for a model with these parameters; None if bytes would have to move.
+    """Return the description of a `stored` tensor as this model's parallelism divides it, to resume a checkpoint.
 
-    They needn't where partners divide the first dimension, as those of experts do.
+    `parameters` describe the model's. Return None if the stored bytes would have to be reordered; they needn't where
+    model-parallel partners divide the first dimension, as those of experts do.
     """
     alike = {leaf._replace(dtype=stored.dtype) for leaf in parameters if leaf.shape == stored.shape}
     if any(leaf.partners == stored.partners for leaf in alike or parameters):

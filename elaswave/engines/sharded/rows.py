@@ -104,6 +104,7 @@ def _have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
 
 
 def _whole_digest(of_shard: int, grid: Grid) -> Summary:
+    """Return this worker's entry for an exchange that adds the digests of all shards up to that of the state."""
     return concatenation([of_shard], lambda digests: whole_digest_of(digests, grid))
 
 
@@ -150,9 +151,11 @@ class CommittedRows:
 
     @property
     def have_copies(self) -> bool:
+        """Whether the state has a real snapshot, and not only the initial shard that this worker's script has made."""
         return self._committed is not None and self._committed.cut >= 0
 
     def tensors(self) -> list[torch.Tensor]:
+        """Return the script's sharded tensors as of the last snapshot or restore, in the order of the flat shard."""
         return [tensor for tensor, _ in self._live.versions] if self._live else []
 
     @property
@@ -164,6 +167,7 @@ class CommittedRows:
         return self._frozen_weights.whole_digests(self.frozen)
 
     def present_state(self) -> SplitState:
+        """Return the script's present state, split into its sharded tensors and the rest."""
         return self._split(self.frozen, self._engine.grid)
 
     def _split(self, frozen: Collection[int], grid: Grid) -> SplitState:
@@ -241,7 +245,10 @@ class CommittedRows:
         self._note_live(state.tensors)
 
     def complete_copies(self) -> None:
-        """Give an interim snapshot its copies now, as members may leave; all with the state call this."""
+        """Send the copies that a recovery has put off until the next commit, as members may leave before it.
+
+        Such a snapshot is called interim. All members with the state call this.
+        """
         if (interim := self._committed) is not None and interim.is_interim:
             draft = replace(interim, cut=interim.cut + 1, routes=self._routes(), is_interim=False)
             own_shard = interim.shards[interim.own_part]
@@ -254,10 +261,10 @@ class CommittedRows:
         return replace(draft, digests={draft.own_part: digest}, whole_digest=summaries["state"])
 
     def _report_step(self, activity: str, draft: ShardVersion, of_shard: int, digests: _StepDigests) -> ShardVersion:
-        """Exchange the step's digests with all workers, and return the draft with them.
+        """Exchange a step's digests with all workers, and return the `draft` of its snapshot with them filled in.
 
-        The update is refused if some worker's optimizer was outvoted. Raises _FrozenChanged if frozen parameters differ
-        from their files.
+        `of_shard` is the digest of this worker's shard; `activity` tells where its script is. The update is refused if
+        some worker's optimizer was outvoted. Raises _FrozenChanged if frozen parameters differ from their files.
         """
         workers = self._loop.workers
         neighbours = self._engine.neighbours
@@ -287,7 +294,7 @@ class CommittedRows:
     def _draft(
         self, unsharded: Any, leaves: tuple[ShardedLeaf, ...], frozen: Mapping[int, FrozenShard], cut: int
     ) -> ShardVersion:
-        """Return a snapshot for the present grid that has no shards yet."""
+        """Return a snapshot for the present grid that has no shards yet; `ShardVersion` explains the arguments."""
         grid = self._engine.grid
         return ShardVersion(
             step=self._member.step,
@@ -330,7 +337,11 @@ class CommittedRows:
     # -- when members have changed -----------------------------------------------------------------------------
 
     def recut(self) -> None:
-        """Restore the newest state that the members have together, resharded for their present number."""
+        """Restore the newest state that the members have together, resharded for their present number. Collective.
+
+        This is the recovery after members have changed. It also decides whether an interrupted step goes on or is
+        abandoned, and saves and restarts or ends the job where the script can do neither.
+        """
         loop = self._loop
         vacancy = self._engine.vacancy
         if vacancy.lacking:
@@ -438,7 +449,10 @@ class CommittedRows:
         self._engine.vacancy.leave()
 
     def _restore_snapshot(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
-        """Reshard the newest intact snapshot for the present members, on the host; return their reports."""
+        """Reshard the newest intact snapshot for the present members, on the host; return their reports. Collective.
+
+        Copies that fail their digests are dropped, and others are tried. For the arguments, see `_exchange_reports`.
+        """
         snapshots = self.snapshots
         workers = self._loop.workers
         why_lost = LOST_WITH_HOLDERS
@@ -501,7 +515,10 @@ class CommittedRows:
         return (self.committed().step, self.committed().routes) == (self._member.step, self._routes())
 
     def _as_script_made_it(self, frozen: Collection[int]) -> ShardVersion:
-        """Return this worker's initial state as a snapshot. `frozen`: see `_in_files_of_all`."""
+        """Return the initial state that this worker's script has built as a snapshot, for the first resharding.
+
+        `frozen`: the numbers of the parameters to leave out, as they are read from their files; see `_in_files_of_all`.
+        """
         grid = torch_fsdp.grid_of(self._engine.kept.units, self._engine.script_grid.context)
         unsharded, tensors, leaves = self._split(frozen, grid)
         own_part = grid.part_of(dist.get_rank())
@@ -523,7 +540,10 @@ class CommittedRows:
         )
 
     def _report(self) -> dict[str, Any]:
-        """Return this worker's report for `_choose_state` and `_return_to`."""
+        """Return this worker's report for a recovery: its snapshots, and what may keep its script from going on.
+
+        `_choose_state` and `_return_to` read the reports of all members.
+        """
         checkpoint = self._loop.checkpoint_state
         return {
             **self.snapshots.report(),
@@ -533,6 +553,12 @@ class CommittedRows:
         }
 
     def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
+        """Gather from all members what a recovery decides by: their snapshots, and where their scripts are.
+
+        Args:
+            own_state: the script's present state, which may have changed since its snapshot.
+            is_outside_steps: the script is in no step, so nothing that it has done since will be repeated.
+        """
         workers = self._loop.workers
         has_lost_receiver = not self._engine.whole_tensors.receivers <= {*workers.ids}
         own_report = {
@@ -663,7 +689,12 @@ class CommittedRows:
         self._engine.gradients.restart(proven=self.committed().step > 0 and not self._loop.ranks.sharded.size)
 
     def _install(self, unsharded: Any, old_state: SplitState) -> None:
-        """Reshard the script's objects, and load the committed shard and the rest of the state into them."""
+        """Reshard the script's objects for the present members, and load the committed shard into them.
+
+        Args:
+            unsharded: the rest of the state to load, with marks in place of its sharded tensors.
+            old_state: the state before the resharding; the script's aliases of its tensors follow to the new ones.
+        """
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self.committed()

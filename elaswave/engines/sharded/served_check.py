@@ -82,6 +82,7 @@ class ServedCheck:
         rechecks.pending = []
 
     def _serve(self, module: Any) -> None:
+        """Send this worker's shard of a module to the checker, by an `unshard` that `gather` then breaks off."""
         self._is_serving = True
         try:
             with suppress(_Served):
@@ -92,7 +93,8 @@ class ServedCheck:
     def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
         """Gather a module's weights to the checker alone, in place of an all-gather; return whether they are valid.
 
-        On a worker that serves, this raises _Served once its shard is sent.
+        `part` is this worker's shard, and `whole` receives all. On a worker that serves, this raises _Served once its
+        shard is sent.
         """
         engine = self._engine
         if self._is_serving:
@@ -109,7 +111,10 @@ class ServedCheck:
         return engine.is_live
 
     def after_batch(self) -> None:
-        """Release the others, and gather the same blocks as they do from here on. Raises PeerLost."""
+        """Tell the workers that serve that the checker's batch is over, and free its gathered weights. Raises PeerLost.
+
+        So all workers gather the same blocks from here on.
+        """
         if self._is_checking:
             group = self._loop.workers.group
             self._engine.kept.reshard()

@@ -312,9 +312,8 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
 def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, ...]]:
     """Return for each worker the ranks that keep copies of its shard.
 
-    Replicas count as copies, too. `domains`: the failure domain of each worker.
-
-    A model-parallel group may be lost or leave as a whole, so its own workers keep only those that no other group can.
+    Replicas count as copies, too. `domains`: the failure domain of each worker. A model-parallel group may fail or
+    leave as a whole, so copies go to other groups, and stay within the group only if there are too few others.
     """
     shard_numbers = (
         [grid.coordinates(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None

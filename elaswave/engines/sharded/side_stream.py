@@ -33,6 +33,7 @@ class QueuedWork(dist.Work):
         self._done = done
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        """Order the present stream, and the one that began the operation, behind it; the host doesn't wait."""
         present = torch.accelerator.current_stream()
         present.wait_event(self._done)
         if present != self._origin:
@@ -91,6 +92,7 @@ class PostedMessages(dist.Work):
         self.work: dist.Work | None = None
 
     def add(self, rank: int, tensor: torch.Tensor, *, is_sent: bool) -> None:
+        """Add a send to `rank`, or a receive from it, to the messages that `launch` starts together."""
         if not (is_sent or tensor.is_contiguous()):
             raise ValueError("Tensors for P2P must be non-overlapping and dense")
         (self._sends if is_sent else self._receives).append((rank, tensor.detach().contiguous()))
@@ -98,6 +100,7 @@ class PostedMessages(dist.Work):
         self._ready = None if tensor.is_cpu else record_event(tensor.device)
 
     def launch(self) -> dist.Work:
+        """Start all posted messages unless that was done, on a device in its side stream, and return their work."""
         if self.work is None:
             messages = self._sends, self._receives
             self._sends = []

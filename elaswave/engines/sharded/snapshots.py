@@ -37,9 +37,9 @@ class Offer(NamedTuple):
 
 
 def _owns_already(row: Sequence[int], grid: Grid, rank: int) -> bool:
-    """Return whether a worker has its shard of this grid in a snapshot buffer of its own.
+    """Return whether a rank has its shard of this grid in a snapshot buffer already, so that it needn't fetch it.
 
-    The initial state that the script has made is in no such buffer.
+    `row` is the `ShardVersion.row` of its snapshot. The initial state that the script has made is in no such buffer.
     """
     _, cut, num_parts, own_part, *parts = row
     return cut >= 0 and (num_parts, own_part) == (grid.num_parts, grid.part_of(rank)) and own_part in parts
@@ -109,6 +109,7 @@ class Snapshots:
             self.committed = replace(self.committed, shards={})
 
     def _commit(self, snapshot: ShardVersion) -> None:
+        """Make a snapshot the one to go back to; if it has no copies yet (is interim), keep the one before, too."""
         self._earlier = (self._earlier or self.committed) if snapshot.is_interim else None
         self.committed = snapshot
         self._arriving = None
@@ -116,15 +117,20 @@ class Snapshots:
     # -- a new snapshot ----------------------------------------------------------------------------------------
 
     def empty(self, draft: ShardVersion, part: int) -> torch.Tensor:
+        """Return uninitialized host memory for shard number `part` of a new snapshot."""
         grid = draft.grid
         return self.memory.empty(draft.layout.size(part), buffer_bytes(draft.leaves, grid.shards, grid.partners))
 
     def reshard(
         self, old: ShardVersion | None, draft: ShardVersion, decision: RestorePlan, offered: Sequence[list[int] | None]
     ) -> torch.Tensor:
-        """Move bytes from the old shards to the new ones, and return this worker's shard of the draft. Collective.
+        """Move bytes from the old shards to the new ones, and return this worker's new flat shard. Collective.
 
-        `offered`: each member's `ShardVersion.row` of the old layout.
+        Args:
+            old: this worker's snapshot of the state to restore, if it has one.
+            draft: the new snapshot, still without shards.
+            decision: tells which workers hold each old shard.
+            offered: each member's `ShardVersion.row` of the old layout.
         """
         workers = self._workers
         grid = draft.grid
@@ -158,11 +164,14 @@ class Snapshots:
     ) -> int:
         """Give this worker's shard of a new snapshot to its holders, take those that it is to hold, and commit.
 
-        A state counts when all holders have its shards: then some member passes the last collective.
-
-        The draft has the digest of `own_shard`; or of the `pieces` on a device, from which that is still to be filled.
-        If all workers say that it `may_travel`, such a snapshot stays in `transit`.
+        Collective. A state counts when all holders have its shards: then some member passes the last collective.
         Returns the bytes that this worker receives.
+
+        Args:
+            draft: the new snapshot without shards, with the digest of this worker's.
+            own_shard: the host memory of that shard.
+            pieces: the tensors on a device from which `own_shard` is still to be filled, if any.
+            may_travel: if all workers say so, a snapshot from a device stays in `transit` while the script goes on.
         """
         group = self._workers.group
         part_of = draft.grid.part_of
@@ -223,6 +232,7 @@ class Snapshots:
         return self.note_arrival()
 
     def end_transit(self, *, counts: bool) -> None:
+        """Commit the snapshot in transit if it `counts`, as it is intact on all workers; otherwise drop it."""
         assert self.transit is not None
         if counts:
             self._commit(self.transit.snapshot)
@@ -249,7 +259,11 @@ class Snapshots:
     def _exchange_offers(
         self, own_offer: Offer, owners: Sequence[int], holders: Sequence[int], on_node: Sequence[int]
     ) -> dict[int, Offer]:
-        """Send this worker's offer, and return by rank its own, the `owners`', and its predecessor's on the node."""
+        """Tell the holders of this worker's shard its digest and memory handle (its offer), and get those of others.
+
+        Return by rank the offers of this worker, of the `owners` whose shards it holds, and of its predecessor among
+        the ranks `on_node`.
+        """
         group = self._workers.group
         index = on_node.index(group.rank)
         receivers = sorted({*holders, on_node[(index + 1) % len(on_node)]} - {group.rank})

@@ -151,6 +151,7 @@ def load_unsharded(
 
 
 def _check_frozen(folder: Path, frozen: FrozenDigests, digest_of: Callable[[nn.Parameter], int | None]) -> None:
+    """Raise ConfigError if a frozen weight, which a checkpoint lacks, is not the one that it was trained with."""
     for parameter, (name, digest) in frozen.items():
         if digest_of(parameter) != digest:
             why = f"was trained with another frozen {name}; load the model from the same files, with the same dtype"

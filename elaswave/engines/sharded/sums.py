@@ -85,7 +85,8 @@ def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
 def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[str]:
     """Return the sharding axes along which gradients are sent as they are, and rounded by their receiver.
 
-    All workers along such axes find the same.
+    That mostly sends fewer bytes than a reduce-scatter of fixed-point sums. All workers along such axes find the same.
+    `nodes`: the node of each rank.
     """
 
     def suits(axes: str) -> bool:
@@ -179,9 +180,11 @@ class ShardedSums(Scaled):
             hook.remove()
 
     def _touch(self, index: int) -> None:
+        """Note that a parameter has got a gradient, unless another worker counts this batch; a hook of backward."""
         self.touched[index] |= self._weight() is not None
 
     def begin(self, batches: int = 1) -> None:
+        """Discard all sums and gradients, to begin a step with so many `batches` on all workers together."""
         self.touched = [False] * len(self._parts)
         self._set_limits(batches)
         self._used_weights = list[float]()
@@ -219,7 +222,10 @@ class ShardedSums(Scaled):
         return self._magnitudes.pending_reads()
 
     def expect(self, unit: Unit, *, counts: bool) -> bool:
-        """Note that FSDP2 will set `.grad` for a unit next; return whether the script may read none of these."""
+        """Note that FSDP2 will set `.grad` for a unit next; return whether the script may read none of these.
+
+        `counts`: the step is valid; see `BatchGradients.expect`.
+        """
         parameters = [part.sharded_param for part in unit.fsdp_params]
         summed = [parameter for parameter in parameters if id(parameter) in self._index]
         self.batch_gradients.expect(summed, counts=counts)
@@ -323,7 +329,11 @@ class ShardedSums(Scaled):
     def _summed(
         self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
     ) -> UnitSums:
-        """Sum the gradients over the shards of one replica, and return this worker's row; `rows` has one for each."""
+        """Round the gradients, sum them over the shards of one replica, and return this worker's row of the sum.
+
+        `rows` has one for each shard; `columns` locate the parameters in a row. Unless its batch `counts`, this worker
+        adds zeros.
+        """
         is_audited = self._is_audited()
         if rows.is_cpu and workers.size > 1 and not is_audited:
             own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape[1], columns)
@@ -373,6 +383,7 @@ class ShardedSums(Scaled):
         return all_sums.view(-1)[: len(addends)]
 
     def _reduce_scatter(self, workers: CollectiveGroup, addends: torch.Tensor, axis: str) -> torch.Tensor:
+        """Sum `addends`, a row for each worker, and return this worker's row; an audit records it under `axis`."""
         own_sums = addends.new_empty(addends.shape[1])
         workers.reduce_scatter(addends.view(-1), own_sums)
         if self._is_audited():
@@ -409,7 +420,10 @@ class ShardedSums(Scaled):
     def _summed_from_memory(
         self, workers: CollectiveGroup, rows: torch.Tensor | None, size: int, columns: Sequence[Columns]
     ) -> torch.Tensor | None:
-        """Sum the gradients for this worker's shard from the others' memory; return None if they don't allow that."""
+        """Sum the gradients for this worker's shard from the others' memory; return None if they don't allow that.
+
+        `rows`: this worker's gradients, `size` elements for each shard; None if its batch doesn't count.
+        """
         own_row = workers.rank
         with workers.exposing([None if rows is None else rows.view(-1)]) as others:
             if others is None:
@@ -464,7 +478,11 @@ class ShardedSums(Scaled):
         return SumDigests(parts, combine(totals))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        """Set the mean over the step as the gradient of this worker's local shards, and free the sums."""
+        """Set the mean over the step as the gradient of this worker's local shards, and free the sums.
+
+        By parameter, over all workers: `touched` tells if it had a gradient, and an infinite `largest` one makes its
+        mean NaN.
+        """
         totals = {number: total for number, total in self._totals.items() if touched[number]}
         self.drop_totals()
         for parameter in self.parameters:
@@ -525,6 +543,7 @@ class MixedSums:
         return [value for sums in self._both for value in getattr(sums, name)]
 
     def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
+        """Pair the unsharded and the sharded sums, each with its part of `values`, which has one per parameter."""
         return zip(self._both, (values[: self._bound], values[self._bound :]), strict=True)
 
     def begin(self, batches: int = 1) -> None:
@@ -533,6 +552,7 @@ class MixedSums:
             sums.begin(batches)
 
     def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
+        """End a batch in both sums, as `Sums.accumulate` does; if gradients are retained, keep the unsharded ones."""
         whole, sharded = self._both
         if sharded.retains:
             self._retained.append(([parameter.grad for parameter in whole.parameters], weight, is_last))
@@ -569,6 +589,10 @@ class MixedSums:
                 sums.reduce(workers, weight)
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
+        """Reduce both sums, and return their combined digests, by which an audit finds a worker that adds wrongly.
+
+        Return None if neither was audited.
+        """
         results = [sums.reduce_audited(workers, weight) for sums in self._both if sums.parameters]
         audits = [digests for digests in results if digests is not None]
         if not audits:

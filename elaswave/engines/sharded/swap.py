@@ -80,6 +80,7 @@ class Swap:
         return not (has_needed_others or may_have_branched) and self._place_of_pass == self._place_in_script()
 
     def _place_in_script(self) -> list[tuple[CodeType, int]]:
+        """Return the code and line of each frame on the stack that isn't elaswave's, to tell where the script is."""
         frames = self._loop.script.frames()
         return [
             (frame.f_code, frame.f_lineno) for frame in frames if not is_of_product(frame.f_globals.get("__name__"))
@@ -102,9 +103,6 @@ class Swap:
 
         On an accelerator it is not, as a standby has no model yet. It is tried only once in a step, as the next standby
         may fail, too.
-
-        On an accelerator it doesn't, as a standby has no model yet. It is tried only once in a step, as the next
-        standby may fail, too.
         """
         member = self._member
         rows = self._engine.rows
@@ -146,7 +144,11 @@ class Swap:
         self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
     def report(self) -> dict[str, bool]:
-        """Return this worker's report for `decide`."""
+        """Return this worker's report for `decide`.
+
+        `new`: it lacks the script's values. `within`: it is within the step's batches, or can come there. `leads`: a
+        standby may join its step.
+        """
         loop = self._loop
         is_new = loop.admission.lacks_values
         is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)

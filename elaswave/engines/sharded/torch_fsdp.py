@@ -306,6 +306,8 @@ def _check_even(module: Any, part: Any, partners: int) -> None:
 
 
 class _AlwaysReduces(FSDPParamGroup):
+    """An FSDP2 unit that reduces its gradients after every backward pass, whatever the script sets."""
+
     reduce_grads = cast(Any, property(lambda _: True, lambda _, wanted: None))
 
 
@@ -444,7 +446,10 @@ class Meshes:
         self.first_name = 0
 
     def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
-        """Find out which axes the dimensions of new meshes stand for. `grid`: that of the present members."""
+        """Record which axes of the `Grid` the dimensions of new meshes stand for, so that `renew` can rebuild them.
+
+        `grid`: that of the present members.
+        """
         names: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
             info = unit.mesh_info
@@ -559,7 +564,7 @@ def recut(units: Sequence[tuple[Any, Unit]]) -> None:
 
 
 def _recut(part: Any, info: FSDPMeshInfo) -> None:
-    """Reshard one of torch's `FSDPParam`s in place."""
+    """Reshard one of torch's `FSDPParam`s in place for the mesh in `info`; its new local shard is zero."""
     length, *rest = part._orig_size
     parts = info.shard_mesh_size
     index = info.shard_mesh_rank
@@ -601,7 +606,7 @@ Kinds = dict[Hashable, DTensorSpec]
 
 
 def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
-    """Return a DTensor spec for each way in which the units' parameters lie on their meshes.
+    """Return a DTensor spec for each way in which the units' parameters lie on their meshes, for `cut_as`.
 
     Those of experts are keyed by `_kind_of_experts`, the others by `divided_dim`.
     """

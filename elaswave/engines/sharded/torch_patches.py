@@ -109,6 +109,7 @@ def _draw_truncated(tensor: Any, *arguments: Any, **options: Any) -> torch.Tenso
 
 
 def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> DTensor:
+    """Run a random `operation` on an unsharded tensor, and fill the sharded `tensor` with this worker's part."""
     whole = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *arguments, **options)
     own_rows(tensor).copy_(part_of(whole, tensor))
     return tensor
@@ -123,6 +124,7 @@ def copy_by_row() -> None:
 
 
 def _copy(target: Any, source: Any, non_blocking: bool = False) -> Any:
+    """Run `copy_` on the local shard alone, from a plain or equally sharded source; else return NotImplemented."""
     if isinstance(target, DTensor) and type(source) is torch.Tensor and target.ndim and source.shape == target.shape:
         target._local_tensor.copy_(part_of(source, target), non_blocking)
         return target
@@ -204,6 +206,7 @@ def _total_norm(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> torch.Tensor:
+    """Compute the norm of `clip_grad_norm_`, with the same bits on any number of workers if tensors are sharded."""
     tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
     sharded = next(filter(reductions.is_sharded, tensors), None)
     if sharded is None or float(norm_type) <= 0:
@@ -217,6 +220,7 @@ def _total_norm(
 def _norm(
     reductions: Reductions, tensor: DTensor, order: float = 2, dim: Any = None, keepdim: bool = False, dtype: Any = None
 ) -> Any:
+    """Compute `vector_norm` of a whole sharded tensor; return NotImplemented to leave other cases to torch."""
     if keepdim or (dim and len(dim) < tensor.ndim):
         return NotImplemented
     norms = _norms(reductions, [tensor], order, dtype)
@@ -224,6 +228,7 @@ def _norm(
 
 
 def _norms(reductions: Reductions, tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
+    """Compute `_foreach_norm` of sharded tensors; return NotImplemented to leave other cases to torch."""
     if order <= 0 or not all(map(reductions.is_sharded, tensors)):
         return NotImplemented
     norms = reductions.norms([[tensor] for tensor in tensors], order)
@@ -231,6 +236,7 @@ def _norms(reductions: Reductions, tensors: Sequence[DTensor], order: float = 2,
 
 
 def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
+    """Compute the sum of a sharded tensor, or its mean if it `averages`; NotImplemented leaves others to torch."""
     if not reductions.is_sharded(tensor):
         return NotImplemented
     return _replicated(reductions.sum(tensor) / (tensor.numel() if averages else 1), tensor, dtype)

@@ -134,6 +134,7 @@ class Transit:
                     self._emptied[number % NUM_STAGES].append(self._exchange(stage, span))
 
     def _fill(self, stage: torch.Tensor, slices: Sequence[Slice]) -> None:
+        """Copy a chunk's `slices` of the script's tensors into a stage, the device buffer that other streams read."""
         pieces = self._pieces
         width = self._word.itemsize
         if not all(pieces[part.piece].untyped_storage().nbytes() for part in slices):

@@ -24,7 +24,7 @@ WEIGHTS = None  # in place of a name in the state of an optimizer
 
 
 def sampled_parameters(optimizer: torch.optim.Optimizer, step: int) -> list[nn.Parameter]:
-    """Return a sample of the sharded parameters that an optimizer's next step changes.
+    """Return a sample of the sharded parameters that an optimizer's next step changes, for neighbours to recheck.
 
     It has some of each parameter group, and others in each step.
     """
@@ -88,6 +88,7 @@ class Twins:
 
 
 def _sharded(parameter: nn.Parameter, state: Mapping[str, Any]) -> Iterator[tuple[str | None, torch.Tensor]]:
+    """Yield a parameter under the name `WEIGHTS`, and then the sharded tensors of its optimizer state by name."""
     yield WEIGHTS, parameter
     yield from ((name, value) for name, value in state.items() if isinstance(value, torch.Tensor) and is_sharded(value))
 

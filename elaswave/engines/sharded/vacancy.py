@@ -51,6 +51,7 @@ class Vacancy:
         self.members = self._loop.workers.ids
 
     def close(self) -> None:
+        """End the wait for a replacement, if any, and note the present nodes, to tell later if one has failed."""
         if self.is_open:
             self._loop.waiting.end()
         self.plan = None
@@ -81,6 +82,7 @@ class Vacancy:
 
     @property
     def _is_one_completed_soon(self) -> bool:
+        """Whether all missing ranks of some incomplete group have joined the job, or are announced to come."""
         client = self._member.client
         return any(map({*client.coming_ranks, *client.newest_view.ranks()}.issuperset, self.lacking))
 
@@ -110,6 +112,7 @@ class Vacancy:
 
     @staticmethod
     def can_wait(plan: RestorePlan, reports: Sequence[Mapping[str, Any]]) -> bool:
+        """Return whether all workers, back at the step of `plan`, still come to a place where a replacement joins."""
         return all(plan.version <= report["waits_until"] for report in reports)
 
     # -- the wait, and its ends --------------------------------------------------------------------------------
@@ -129,6 +132,7 @@ class Vacancy:
         return True
 
     def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
+        """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
         if not can_shrink:
             self._engine.rows.save_and_end(why)
         self._loop.waiting.end()

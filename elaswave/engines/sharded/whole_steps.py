@@ -79,7 +79,10 @@ class WholeSteps:
         return optimizer in self._hooks
 
     def admit(self, optimizer: Optimizer) -> None:
-        """Take over an optimizer unless it can step shards; raises ConfigError if it can't step parameters apart."""
+        """Register hooks that give an optimizer unsharded parameters in its steps, unless it can step local shards.
+
+        Raises NotElastic if it can't step each parameter by itself either.
+        """
         exactly = self._engine.member.config.training.numerics is not Numerics.FAST
         if optimizer in self or not _sharded_parameters(optimizer):
             return
@@ -95,12 +98,14 @@ class WholeSteps:
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())
 
     def _before_hooks(self, optimizer: Optimizer, *_: object) -> None:
+        """Move this class's hooks inside the script's, which are to see sharded parameters; runs before every step."""
         if not self._engine.has_begun:  # to load a checkpoint, torch first makes a state by a step with a rate of 0
             self.admit(optimizer)
         if optimizer in self:
             torch_fsdp.make_innermost(optimizer, *self._hooks[optimizer])
 
     def _begin(self, optimizer: Optimizer, *_: object) -> None:
+        """Gather the unsharded parameters for an optimizer's step; this is its last hook before that step."""
         engine = self._engine
         if not _sharded_parameters(optimizer):
             self._endings.append(lambda: None)
@@ -208,7 +213,10 @@ class WholeStep:
         transfer.run(engine)
 
     def _outline(self, state: Mapping[str, Any], parameter: nn.Parameter) -> list[tuple[str, torch.dtype | None, Any]]:
-        """Return for each entry of a state its name, its dtype if it is to be sharded, and otherwise its value."""
+        """Describe a parameter's new optimizer state, so that all workers can make room for their shards of it.
+
+        Each entry gives its name, its dtype if it is to be sharded, and otherwise its value.
+        """
         outline = list[tuple[str, torch.dtype | None, Any]]()
         for name, value in state.items():
             if isinstance(value, torch.Tensor) and type(value) not in (torch.Tensor, nn.Parameter):
@@ -236,7 +244,7 @@ class WholeStep:
         return [(name, value) for name, value in state.items() if is_sharded(value)]
 
     def _make_missing_states(self) -> None:
-        """Make the optimizer states that are missing from this worker's shards alone.
+        """Make the missing optimizer states from this worker's shards alone, as the other workers can't answer.
 
         Scripts and checkpoints expect a state after the first step.
         """
@@ -295,6 +303,7 @@ class Transfer:
                 self._sends.append((rank, shard.contiguous()))
 
     def _receive(self, target: torch.Tensor, rank: int, own_shard: torch.Tensor) -> None:
+        """Plan to fill `target` from `rank`, or from `own_shard` if that rank is this worker."""
         if rank == self._rank:
             self._copies.append((target, own_shard))
         elif target.is_contiguous():
@@ -322,6 +331,7 @@ def _sharded_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
 
 
 def _among_zeros(sharded: Any) -> torch.Tensor:
+    """Return an unsharded tensor that has this worker's shard in its place, and zeros elsewhere."""
     whole = own_rows(sharded).new_zeros(sharded.shape)
     torch_fsdp.part_of(whole, sharded).copy_(own_rows(sharded))
     return whole

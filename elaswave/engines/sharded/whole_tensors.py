@@ -43,6 +43,7 @@ class Gather(AllGather):
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> None:
+        """Gather a unit's weights from all shards; if the others can't answer, fill in this worker's shard for all."""
         device = output_tensor.device
         self._engine.check_all_do(f"uses the sharded module {self._name} outside of job.share")
         self._engine.check_lockstep(f"gathers {self._name}")
@@ -95,10 +96,14 @@ class WholeTensors:
         by_row: Callable[[Sequence[torch.Tensor]], torch.Tensor],
         shorten: Callable[[np.ndarray], list[float]],
     ) -> list[list[float]]:
-        """Reduce the rows of all workers' shards to a few numbers for each group of tensors, and return these.
+        """Reduce each group of tensors over all workers to a few numbers, from which a norm or sum follows.
 
-        `by_row` returns one number for each row of some tensors; sharding never divides a row. `shorten` reduces many
-        such numbers to a few.
+        The numbers don't depend on the sharding, which never divides a row. Collective.
+
+        Args:
+            what: describes the script's call, for errors and to check that all workers make it.
+            by_row: returns one number for each row of some tensors.
+            shorten: reduces many such numbers to a few.
         """
         engine = self._engine
 
@@ -128,6 +133,7 @@ class WholeTensors:
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Return the non-empty local values that this worker contributes to a norm or sum of these tensors."""
         counted = self._kept.spoken_for(tensors)
         parts = [local_of(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
         return [part.detach() if part.requires_grad else part for part in filter(torch.Tensor.numel, parts)]
@@ -231,7 +237,7 @@ def _maximum(values: np.ndarray) -> list[float]:
 
 
 def _exact_terms(values: np.ndarray) -> list[float]:
-    """Return a few numbers that have exactly the same sum as `values`."""
+    """Return a few numbers that have exactly the same sum as `values`, so that workers can add without rounding."""
     if not np.isfinite(values).all():
         return np.unique(values[~np.isfinite(values)]).tolist()
     mantissas, exponents = np.frexp(values)

@@ -72,6 +72,7 @@ class WholeWeights:
             master.adopt_changes()
 
     def _after_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Bring the unsharded weights up to date with the masters that an optimizer has just stepped; a global hook."""
         if masters := self._masters_in(optimizer):
             for master in masters:
                 master.publish()
@@ -106,6 +107,7 @@ class WholeWeights:
             self._engine.communicate(self.after_restoring)
 
     def _gather_stale(self) -> None:
+        """Gather the other workers' shards into the unsharded weights whose masters have changed. Raises PeerLost."""
         stale = [[master.whole.data for master in bucket.fsdp_params if master.is_stale] for bucket in self._buckets]
         if not any(stale):
             return
@@ -121,6 +123,7 @@ class WholeWeights:
     # -- gradients ---------------------------------------------------------------------------------------------
 
     def before_batches(self) -> None:
+        """Drop old gradients, and hook the trained weights so that backward moves their gradients into buckets."""
         self._gradients.clear()
         self._num_trained = [len(trained_parts(bucket)) for bucket in self._buckets]
         for number, bucket in enumerate(self._buckets):
@@ -145,6 +148,7 @@ class WholeWeights:
             self._reduce_until(number)
 
     def after_batch(self) -> None:
+        """Reduce the buckets that the batch has left incomplete, and join the others' reductions until they end."""
         if not (self._buckets and self._engine.loop.status.is_computing):
             return
         for number in [*sorted(self._gradients, reverse=True), NO_BUCKET]:
@@ -153,11 +157,15 @@ class WholeWeights:
         self._await_reduction()
 
     def after_batches(self) -> None:
+        """Give the masters zero gradients in a replayed step, which computes none."""
         if self._engine.loop.replay.is_on:
             give_zero_gradients(master.sharded_param for master in self._masters)
 
     def _reduce_until(self, ready: int) -> None:
-        """Take part in reductions until that of bucket `ready`; for `NO_BUCKET`, until all have ended their batches."""
+        """Take part in the workers' reductions of buckets until it is the turn of the one that is `ready` here.
+
+        With `NO_BUCKET`, go on until all workers have ended their batches.
+        """
         engine = self._engine
         while rows := engine.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
             (number,) = max(rows)
@@ -168,6 +176,7 @@ class WholeWeights:
 
     @torch.no_grad()
     def _reduce(self, number: int, *, is_ready: bool) -> None:
+        """Queue the reduction of a bucket into the step's sums; unless it `is_ready` here, this worker adds zeros."""
         gradients = self._engine.gradients
         assert gradients.sharded_sums is not None
         bucket = self._buckets[number]
