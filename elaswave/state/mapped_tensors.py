@@ -79,6 +79,7 @@ def _mappings() -> list[_Mapping]:
 
 
 def _region_of(tensor: torch.Tensor, mappings: Sequence[_Mapping]) -> FileRegion | None:
+    """Return the part of a file that a tensor's memory maps, among this process's `mappings`; None if there is none."""
     address = tensor.data_ptr()
     mapping = mappings[bisect(mappings, address, key=lambda mapping: mapping.start) - 1]
     if address + tensor.nbytes > mapping.stop or not os.path.isabs(mapping.path) or not os.path.isfile(mapping.path):

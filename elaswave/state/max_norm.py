@@ -45,11 +45,13 @@ def renormalize_in_shard(
     rows: torch.Tensor,
     limit: NormLimit,
 ) -> None:
-    """Renormalise an embedding's rows within a flat shard.
+    """Renormalise the elements that a flat shard has of some rows of an embedding.
 
-    The shard may have only a part of a row, so the norms are taken from the unsharded `weights`.
-
-    The shard has `ranges` of all elements, and the embedding has `bounds`.
+    Args:
+        ranges: the shard's ranges in the order of all elements.
+        bounds: the embedding's range in that order.
+        weights: the unsharded embedding, which gives the norms, as the shard may have only a part of a row.
+        rows: the numbers of the rows to renormalise.
     """
     norms = weights[rows].float().norm(limit.norm_type, dim=1).double()
     row_factors = torch.ones(len(weights), dtype=torch.float64, device=weights.device)

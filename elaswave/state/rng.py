@@ -37,11 +37,15 @@ class Streams:
         self._generator = np.random.Generator(self._philox)
 
     def select(self, step: int, samples: Sequence[int]) -> None:
+        """Set the step, and the numbers of the samples, that the next random numbers are drawn for."""
         self.step = step
         self._samples = tuple(samples)
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
-        """Return a bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i."""
+        """Return a bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i.
+
+        `site` tells apart the places in one layer that draw.
+        """
         size = self._row_size(shape)
         out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
@@ -51,7 +55,10 @@ class Streams:
         return torch.from_numpy(out).view(shape)
 
     def normals(self, layer: int, site: int, shape: tuple[int, ...]) -> torch.Tensor:
-        """Return standard normal float32 values of `shape`; row i belongs to sample i."""
+        """Return standard normal float32 values of `shape`; row i belongs to sample i.
+
+        `site` tells apart the places in one layer that draw.
+        """
         out = np.empty((shape[0], self._row_size(shape)), np.float32)
         for row, sample in zip(out, self._samples, strict=True):
             self._start_stream(key_of(self._seed, self.step, sample, layer, site))
@@ -119,6 +126,7 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 def seed(generator: Any, key: int) -> None:
+    """Seed a generator of torch, Python or numpy in place with a 64-bit key."""
     if isinstance(generator, torch.Generator):
         generator.manual_seed(key)
     elif isinstance(generator, random.Random):

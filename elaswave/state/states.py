@@ -38,6 +38,7 @@ SIMPLE = (bool, int, float, str)
 
 
 def _array_parts(array: np.ndarray) -> list[Any]:
+    """Split a numpy array into its dtype, shape, memory order and bytes, which `_build_array` joins again."""
     if array.dtype.hasobject:
         raise TypeError("an array of objects")
     order = "F" if array.flags.fnc else "C"  # sums over an array depend on it
@@ -260,7 +261,7 @@ def is_mark(value: Any) -> bool:
 
 
 def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
-    """Return a copy of a state in which each mark is replaced by `make(number, leaf)`."""
+    """Return a copy of a state with `make(number, leaf)` in place of each mark (a sharded tensor's placeholder)."""
     if is_mark(state):
         _, number, shape, kind, *more = state
         return make(number, ShardedLeaf(tuple(shape), getattr(torch, kind), *more))
@@ -281,6 +282,7 @@ def pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
 
 
 def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
+    """Encode a `storable` value as tagged JSON lists, its skeleton; its tensors are described there, and appended."""
     if isinstance(value, torch.Tensor):
         value = value.resolve_conj().resolve_neg()  # only its memory is sent
         is_dense = value.is_contiguous() or torch.empty_like(value, device="meta").stride() == value.stride()
@@ -303,6 +305,7 @@ def unpack(value: Any, tensors: list[torch.Tensor]) -> Any:
 
 
 def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
+    """Rebuild a value from the result of `_pack`; `tensor_of` returns each tensor, given its description."""
     kind, body, *more = value
     if kind == "tensor":
         return tensor_of(body, *more)
@@ -352,7 +355,10 @@ def _buffers_for(
 
 
 def _reusable_tensors(value: Any) -> dict[str, torch.Tensor]:
-    """Return a value's large host tensors that share their memory with no other, by path and description."""
+    """Return the tensors of an outdated value that a new one can be received into, by path and description.
+
+    These are its large host tensors that share their memory with no other.
+    """
     tensors = list[torch.Tensor]()
     places = [*_tensors_in(pack(value, tensors))]
     num_users = Counter(tensor.untyped_storage().data_ptr() for tensor in tensors if type(tensor) is torch.Tensor)
@@ -405,9 +411,15 @@ def gather_packed(
     device: torch.device,
     on_device: GatherBytes | None = None,
 ) -> list[Any]:
-    """Gather the tensors of packed values whose skeletons all members have, and return the values by rank.
+    """Gather the tensors of all members' packed values, and return the values by rank.
 
-    This is the second half of `all_gather`. With `on_device`, a device's tensors stay off the host.
+    This is the second half of `all_gather`.
+
+    Args:
+        skeletons: each member's result of `pack`, which all have already.
+        tensors: the tensors of this member's value.
+        device: where tensors arrive that were on a device.
+        on_device: a gather between devices, with which their tensors stay off the host.
     """
     buffers = [_buffers_for(skeleton, device=device if on_device else CPU) for skeleton in skeletons]
     targets = [[buffer for buffer, _ in of_member] for of_member in buffers]
@@ -439,6 +451,7 @@ def _gather_bytes(
 
 
 def _unpack_on(device: torch.device, skeleton: Any, buffers: Sequence[tuple[torch.Tensor, bool]]) -> Any:
+    """Rebuild a packed value from its filled `buffers`, and move those that came from a device to `device`."""
     return unpack(
         skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
     )
@@ -452,9 +465,10 @@ def _transfer(
     pass_on: Callable[[torch.Tensor], None],
     outdated: Any = None,
 ) -> Any:
-    """Send a value from `source` to the receivers, first its skeleton and then its tensors, and return it.
+    """Send a value from `source` to the receivers, first its structure as JSON and then its tensors, and return it.
 
-    `pass_on` fills a tensor of each receiver with that of the source.
+    `pass_on` fills a tensor of each receiver with that of the source. A receiver reuses the large tensors of an
+    `outdated` value.
     """
     tensors = list[torch.Tensor]()
     buffers = list[tuple[torch.Tensor, bool]]()
@@ -563,6 +577,7 @@ def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
 
 
 def _replace_in_all(values: list[Any], replace: ReplaceAll) -> list[Any]:
+    """Apply `replace_tensors` to each value, with one call of `replace` for many tensors where that is possible."""
     kinds = {*map(type, values)} - IMMUTABLE_TYPES
     if not kinds:
         return values

@@ -25,6 +25,10 @@ def report_damage(folder: Path) -> str:
 
 
 def _damage_of(folder: Path) -> str:
+    """Verify the files of one of elaswave's checkpoints, and return what is wrong; empty if nothing is.
+
+    A newer format or a failing storage is no damage: loading reports these.
+    """
     file = folders.MANIFEST_FILE
     try:
         manifest = json.loads((folder / file).read_text())

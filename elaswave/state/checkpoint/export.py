@@ -127,6 +127,7 @@ def finish(unfinished: Path, common: CommonState) -> Path:
 
 
 def newest(path: str | Path, damage: folders.DamageCheck = folders.unchecked) -> Path | None:
+    """Return the newest complete universal checkpoint of DeepSpeed at or below `path`; None if there is none."""
     return folders.newest_by_pointer(path, LATEST_FILE, _is_complete, damage)
 
 
@@ -160,6 +161,7 @@ def read_universal_into(folder: Path, pieces: Sequence[Piece]) -> None:
 
 
 def kinds_of(folder: Path, name: str) -> list[str]:
+    """Return the kinds of optimizer state, such as `exp_avg`, that a universal checkpoint has for a parameter."""
     return sorted(file.stem for file in (folder / "zero" / name).glob("*.pt") if file.stem not in (WEIGHTS, "step"))
 
 
@@ -181,6 +183,7 @@ def settings_of(folder: Path) -> list[dict[str, Any]]:
 
 
 def _kind_and_name(key: str) -> tuple[str, str]:
+    """Split a `Piece.key` into the kind of state and the parameter's name, which locate its universal file."""
     section, _, remainder = key.partition(".")
     if section == "model":
         return WEIGHTS, remainder

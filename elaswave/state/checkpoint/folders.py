@@ -241,6 +241,7 @@ def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> 
 
 @contextmanager
 def temporary_folder() -> Iterator[Path]:
+    """Yield a temporary folder; if its disk fills up, the error tells the user to set TMPDIR."""
     with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
         try:
             yield Path(folder)
@@ -287,6 +288,7 @@ def replaced_path(final: Path) -> Path:
 
 
 def _replaced_by(final: Path) -> list[Path]:
+    """Return the older checkpoints that were set aside to make way for a new one at `final`."""
     pattern = re.compile(re.escape(final.name) + _REPLACED)
     with contextlib.suppress(OSError):  # the right to list may end at this folder
         return [final.with_name(name) for name in remote.names_in(final.parent) if pattern.fullmatch(name)]
@@ -405,6 +407,7 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
 
 
 def _in_configured_folder(run_folder: Path) -> list[Path]:
+    """Return the checkpoints that a run has written to the `checkpoint.folder` of its config, oldest first."""
     try:
         config = json.loads((run_folder / "config.json").read_text())
         place = config["checkpoint"]["folder"]
@@ -441,8 +444,11 @@ def find_resumable(
     """Return the checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
 
     It is the newest whole one in `checkpoint.folder`. Without that setting, it is the newest whole one of the earlier
-    runs in the same parent folder with the same name and the same training. `differs` says what shows that a checkpoint
-    is of another training; empty if nothing does.
+    runs in the same parent folder with the same name and the same training.
+
+    Args:
+        differs: says what shows that a checkpoint is of another training; empty if nothing does.
+        number: which of the script's trainings resumes, from 0; it counts only with `checkpoint.folder`.
     """
     if config.checkpoint.folder:
         newest = _newest_whole(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
@@ -532,17 +538,20 @@ def remove_replaced(final: Path) -> None:
 
 
 def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
-    """Return whether a checkpoint is one of `count` that stay at doubling distances: 2 to 3 intervals old, 4 to 7..."""
+    """Return whether pruning spares the checkpoint of `step` as one of `count` older ones at doubling distances.
+
+    They are 2 to 3 intervals of `every_steps` older than the `newest` step, 4 to 7, and so on.
+    """
     number, rest = divmod(step, every_steps)
     level = min(number & -number, 1 << count)  # the largest power of two that divides its number
     return not rest and count > 0 and newest // every_steps - number < 2 * level
 
 
 def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
-    """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones.
+    """Delete all but the newest `keep` checkpoints beside the one just `written`, and older unfinished ones.
 
-    `stays`: spares further ones of the same run. Its later ones always stay: the writer may have been suspended, while
-    the job has continued without it.
+    Those of other runs go first. `stays`, given a checkpoint's step and the newest one, spares further ones of the same
+    run. Its later ones always stay: the writer may have been suspended, while the job has continued without it.
     """
     parent = written.parent
     runs, incomplete = _runs_by_checkpoint(parent)

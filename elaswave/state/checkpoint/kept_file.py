@@ -83,6 +83,7 @@ def loop_index_of(folder: Path) -> int:
 
 
 def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
+    """Load a checkpoint's `KEPT_FILE` onto `device`, and return `convert` of it; any error becomes ConfigError."""
     path = folder / KEPT_FILE
     if not path.is_file():
         why = "was not written by a training loop with job.keep; resume it with the script or config that wrote it"

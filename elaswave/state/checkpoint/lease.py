@@ -189,6 +189,7 @@ class Lease:
             return Record()
 
     def _write(self, *, is_released: bool = False) -> None:
+        """Write this job's lease file with new content, which shows watchers that the job lives or `is_released`."""
         pids = self._pids()
         record = Record(
             run=self._run[:NAME_MAX],

@@ -43,7 +43,13 @@ def open_for_pieces(path: Any) -> io.BufferedIOBase:
 
 
 def read_elements(file: io.BufferedIOBase, start: int, length: int, first: int, target: torch.Tensor) -> None:
-    """Fill a flat tensor from element `first` on of the piece that has `length` bytes from `start` on in a file."""
+    """Fill a flat tensor with some elements of a stored piece; of a large piece, only these are read.
+
+    Args:
+        start: the offset of the piece in the file, in bytes.
+        length: the size of the piece, in bytes.
+        first: the number of the first element to read.
+    """
     if length <= min(CHUNK_BYTES, target.nbytes + NEEDLESS_BYTES_MAX):
         file.seek(start)
         file = io.BytesIO(file.read(length))

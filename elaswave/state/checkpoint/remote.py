@@ -66,6 +66,7 @@ def write(target: Path, content: Callable[[IO[bytes]], object]) -> None:
 
 
 def _discard(file: Any) -> None:
+    """Abort the upload of an open file, so that no partial object appears in the store."""
     try:
         file.discard()
     finally:
@@ -96,6 +97,7 @@ def copy(source: Any, target: Any) -> None:
 
 
 def move(source: Any, target: Any) -> None:
+    """Move a file, in a store by copying and deleting it; a local folder that this empties is removed."""
     if is_remote(target):
         copy(source, target)
         with suppress(OSError):

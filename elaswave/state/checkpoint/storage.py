@@ -109,6 +109,7 @@ def renames(folder: Path) -> bool:
 
 
 def _renames(folder: Path) -> bool:
+    """Find out by trying whether this storage can rename a folder with a file in it."""
     with _trial_folder(nearest_existing(folder)) as trial:
         (trial / "empty").mkdir()
         if not rename_folder(trial / "empty", trial / "filled"):  # first, as a file might have to stay

@@ -53,9 +53,12 @@ class Piece:
 
 
 def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str, torch.Tensor]) -> Iterator[Piece]:
-    """Yield the pieces of stored tensors that a shard has.
+    """Yield the pieces of stored tensors that a shard has, as views of the shard, to write or to fill.
 
-    `ranges` are global and ascending; `tensors` are flat, by kind.
+    Args:
+        spans: the name, start and stop of each parameter in the order of all elements.
+        ranges: the shard's ranges in that order, ascending.
+        tensors: the shard's flat tensors by kind: the master weights, and each kind of optimizer state.
     """
     local = 0
     for first, last in ranges:
@@ -264,6 +267,10 @@ def read_into(folder: Path, shard: Sequence[Piece], table: PieceTable | None = N
 
 
 def _reads_for(piece: Piece, table: PieceTable) -> Iterator[tuple[str, _Read]]:
+    """Yield the file and the read for each stored piece that overlaps the wanted `piece`.
+
+    Raises ValueError if the checkpoint has another dtype or size, or lacks some of the elements.
+    """
     dtype, size, rows = table["tensors"].get(piece.key, ("", 0, None))
     if rows is None or size != piece.size:
         raise ValueError(f"{piece.key} is missing or has another size")
@@ -305,7 +312,10 @@ class CheckpointPart:
 
 
 def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path) -> Outcome:
-    """Write a part, whose flat `tensors` are given by kind; the outcome has a path if this has completed the whole."""
+    """Write one worker's part of the checkpoint `final`, and complete that checkpoint if all parts are there.
+
+    The flat `tensors` are given by kind. The outcome has a path only if this call has completed the checkpoint.
+    """
     shard = [*pieces(part.spans, part.ranges, tensors)]
     if part.index == 0:
         shard += buffer_pieces(part.buffers)

@@ -26,10 +26,14 @@ def publish(
     contents: Mapping[str, bytes] = NO_FILES,
     bring_up: Callable[[Path, Path], None] = remote.copy,
 ) -> bool:
-    """Complete the checkpoint that `data` is in, with these of its files; it replaces an older one of this name.
+    """Complete the checkpoint that the attempt's folder `data` is in; it replaces an older one of this name.
 
-    `contents`: of further files, by name. Only a single writer may `bring_up` by moving: of several, each may get here.
-    False if another one was faster.
+    Return false if another worker was faster.
+
+    Args:
+        names: the files of `data` that belong in the checkpoint's own folder.
+        contents: the contents of further files to write there, by name.
+        bring_up: copies or moves a file there. Only a single writer may move: of several, each may get here.
     """
     final = data.parent
     manifest = manifest_text.encode()
@@ -63,7 +67,10 @@ def _manifest_in(folder: Path) -> bytes | None:
 
 
 def _set_aside(final: Path, names: Collection[str], manifest: bytes) -> bool:
-    """Copy a checkpoint, then withdraw it; false if another worker has withdrawn it meanwhile."""
+    """Copy the checkpoint at `final` to a name beside it, then delete its manifest, so that a new one can replace it.
+
+    `names` are its files. Return false if its manifest is not `manifest` any more, as another worker was faster.
+    """
     aside = folders.replaced_path(final)
     for name in names:
         if name != MANIFEST_FILE:

@@ -42,6 +42,7 @@ TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
 
 
 def _made_for(device: torch.device) -> str:
+    """Return the FlashAttention that torch has for this GPU, even if its package is missing; empty if none."""
     if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
         return ""
     capability_of = getattr(torch.get_device_module(device), "get_device_capability", None)
@@ -70,6 +71,7 @@ def releases_for(device: torch.device) -> dict[str, str]:
 
 
 def is_chosen_by_script() -> bool:
+    """Return whether the script has activated a FlashAttention implementation itself."""
     return _active_name() not in (None, OWN_NAME)
 
 
@@ -115,6 +117,7 @@ class _Router:
     """Routes each attention call to the fast kernels or to torch's own; it is torch's handle of the implementation."""
 
     def __init__(self, name: str, device_type: str) -> None:
+        """Activate torch's implementation `name`, keep its kernels and the ones before, and put the router in front."""
         names = [*operations_with_kernel(device_type, lambda op: op in (FORWARD, BACKWARD) or op.startswith(INNER))]
         self._plain = {op: present_kernel(op, device_type) for op in names if "." not in op}
         with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
@@ -133,6 +136,7 @@ class _Router:
         return (self._fast if self._takes_fast(arguments) else self._plain)[op](arguments)
 
     def _takes_fast(self, arguments: Arguments) -> bool:
+        """Return whether an attention call goes to the fast kernels; the first call of each kind runs their trial."""
         query = arguments["query"]
         is_plain_call = not (arguments["dropout_p"] or arguments.get("return_debug_mask"))
         if not (is_plain_call and torch.are_deterministic_algorithms_enabled()):
@@ -158,6 +162,7 @@ class _Router:
 
 
 def _trial_inputs(kind: _Kind, device: torch.device) -> Arguments:
+    """Return fixed random arguments for a forward and backward pass of this kind of attention call."""
     batch, heads, length = TRIAL_SHAPE
     key_heads = heads // 4 if kind.has_groups else heads
     generator = torch.Generator().manual_seed(0)
@@ -170,6 +175,7 @@ def _trial_inputs(kind: _Kind, device: torch.device) -> Arguments:
 
 
 def _forward_and_backward(kernels: Mapping[str, Kernel], inputs: Arguments) -> list[torch.Tensor]:
+    """Run attention with these kernels, and return its output and the gradients of its inputs."""
     names = "out", "logsumexp", "cum_seq_q", "cum_seq_k", "max_q", "max_k", "philox_seed", "philox_offset"
     saved = dict(zip(names, kernels[FORWARD](inputs), strict=False))
     return [saved["out"], *kernels[BACKWARD]({**inputs, **saved})]

@@ -43,6 +43,7 @@ class _Layout:
     dtype: torch.dtype
 
     def made_up(self, device: torch.device) -> torch.Tensor:
+        """Return a random tensor with this shape, stride and dtype, to time a kernel with."""
         last = sum((size - 1) * stride for size, stride in zip(self.shape, self.stride, strict=True))
         return torch.randn(max(0, last + 1), dtype=self.dtype, device=device).as_strided(self.shape, self.stride)
 
@@ -75,6 +76,7 @@ class CallCounter:
         self._overrides.remove()
 
     def _count(self, name: str, kernel: Kernel, arguments: Arguments) -> Any:
+        """Run an attention kernel and count the call, unless it is nested in another or asks for no determinism."""
         if getattr(self._thread, "is_in_kernel", False):  # FlashAttention 3, called for torch's operation
             return kernel(arguments)
         if arguments.get(DETERMINISTIC, True):
@@ -86,6 +88,7 @@ class CallCounter:
             self._thread.is_in_kernel = False
 
     def _note(self, name: str, arguments: Arguments) -> None:
+        """Count a call under its tensors' layouts and its options, from which it is rebuilt later for timing."""
         tensors = {key: value for key, value in arguments.items() if isinstance(value, torch.Tensor)}
         floats = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}
         layouts = {key: _Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for key, tensor in floats.items()}
@@ -109,6 +112,7 @@ class CallCounter:
         return extra_s
 
     def _extra_of_one(self, name: str, calls: _Calls) -> float:
+        """Time one such call with made-up tensors, and return how many seconds more the deterministic kernel takes."""
         arguments = {
             key: value.made_up(self._device) if isinstance(value, _Layout) else value
             for key, value in calls.arguments.items()
@@ -123,6 +127,7 @@ class CallCounter:
                 return deterministic_s - self._seconds(_as_script_calls(name, arguments))
 
     def _seconds(self, call: Callable[[], object]) -> float:
+        """Return how long a call takes on the device: the best of some rounds, after a warm-up."""
         call()
         durations = []
         for _ in range(ROUNDS):

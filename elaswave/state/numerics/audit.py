@@ -33,9 +33,11 @@ class SumAudit:
         self._digests = Digests(read)
 
     def add_part(self, receiver: int, ranges: Sequence[Range], addends: torch.Tensor) -> None:
+        """Digest what this worker contributes to the share that rank `receiver` sums."""
         self._digests.add(receiver, ranges, {"": addends})
 
     def add_total(self, ranges: Sequence[Range], sums: torch.Tensor) -> None:
+        """Digest the sums that this worker has got for its own share."""
         self._digests.add(TOTAL, ranges, {"": sums})
 
     def digests(self) -> SumDigests:

@@ -24,6 +24,7 @@ TRITON_AUTOTUNE = Patch(
 
 @cache
 def pin_autotuning() -> None:
+    """Patch Triton's autotuner once it is imported, so that in deterministic mode it doesn't choose by timing."""
     AfterImport(["triton.runtime.autotuner"], _patch).begin()
 
 

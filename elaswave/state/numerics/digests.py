@@ -80,6 +80,7 @@ class Piece(NamedTuple):
     as_float32: bool = False
 
     def elements_of(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return this piece's elements of a tensor, flat and in the dtype in which they are digested."""
         elements = flat(tensor)
         if elements.dtype is not self.dtype:
             elements = elements.view(self.dtype)
@@ -117,6 +118,10 @@ def _launches_for(pieces: tuple[Piece, ...], device: torch.device) -> tuple[list
 
 
 def _launch_for(all_pieces: Sequence[Piece], numbers: list[int], device: torch.device, *, is_widened: bool) -> _Launch:
+    """Plan one kernel launch that digests the pieces with these `numbers`, which have the same dtype.
+
+    `is_widened`: the kernel reads their bfloat16 elements as float32.
+    """
     pieces = [all_pieces[number] for number in numbers]
     key_numbers = {key: number for number, key in enumerate(dict.fromkeys(piece.key for piece in pieces))}
     ranges_of_blocks = [(piece.position // BLOCK, -(-(piece.position + piece.size) // BLOCK)) for piece in pieces]
@@ -222,6 +227,7 @@ class Digests:
             self._launch(pieces, tensors)
 
     def _launch(self, pieces: tuple[Piece, ...], tensors: Sequence[torch.Tensor]) -> None:
+        """Queue the kernels that digest one piece of each tensor on a device; `results` reads their sums later."""
         launches, to_convert = _launches_for(pieces, tensors[0].device)
         for launch in launches:
             values = [*map(tensors.__getitem__, launch.numbers)]
@@ -264,6 +270,7 @@ class Digests:
         return [(torch.cat([sums for _, sums in self._unread]), self._receive)] if self._unread else []
 
     def _receive(self, values: torch.Tensor) -> None:
+        """Add the sums that the queued kernels have computed, which the host has read as `values`, to their digests."""
         unread = self._unread
         self._unread = []
         remaining = np.array(values.tolist(), np.int64).view(np.uint64)
@@ -281,6 +288,7 @@ class Digests:
 
     @property
     def are_known(self) -> bool:
+        """Whether `results` would return without waiting for a device."""
         return not self._unread or (self._arriving is not None and self._arriving[1].query())
 
     def results(self) -> dict[Hashable, int]:
@@ -305,6 +313,7 @@ def _table_on(device: torch.device) -> torch.Tensor:
 
 @lru_cache(maxsize=1 << 15)
 def _blocks_on(device: torch.device, first: int, last: int) -> torch.Tensor:
+    """Return the hash's multipliers of the blocks of positions from `first` up to `last`, on a device."""
     weights = np.array([_block_weight(block) for block in range(first, last)], np.uint64)
     return torch.from_numpy(weights.view(np.int64)).to(device)
 
@@ -374,14 +383,21 @@ TOLERANCE = 1e-3
 
 
 def impression(values: torch.Tensor) -> tuple[int, int]:
-    """Return the sum and the absolute sum of a sample of the values, as bits of float64; zeros if there are none."""
+    """Return a rough fingerprint of values, by which workers check that they have built the same initial weights.
+
+    It is the sum and the absolute sum of a sample, as bits of float64; zeros if there are no values. Unlike a digest,
+    it allows for rounding.
+    """
     sample = values[:: max(1, values.numel() // SAMPLED)].double()
     total, size = torch.stack([sample.sum(), sample.abs().sum()]).view(torch.int64).tolist()
     return total, size
 
 
 def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
-    """Return the first unit whose impressions differ between workers by more than `TOLERANCE`; None if none does."""
+    """Return the first unit (layer) whose values differ between workers by more than `TOLERANCE`; None if none does.
+
+    `impressions`: for each worker, the `impression`s of all units, one after another.
+    """
     table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
     for unit, rows in enumerate(table.unbind(1)):
         present = rows[rows[:, 1] > 0]

@@ -81,6 +81,7 @@ class Exemptions:
             self._is_suspended = False
 
     def _compute(self, name: str, kernel: Kernel, arguments: Arguments) -> Any:
+        """Run an operation's kernel; if elaswave's deterministic mode refuses it, run it without and tell `on_use`."""
         try:
             return kernel(arguments)
         except RuntimeError as error:

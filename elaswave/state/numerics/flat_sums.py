@@ -35,9 +35,10 @@ def dtype_of_sums(numerics: Numerics, device: torch.device) -> torch.dtype:
 
 
 def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int]) -> Magnitudes:
-    """Write to `out` the earlier fixed-point sums, plus the gradients times 2**exponent; a device needs one launch.
+    """Write to `out` the earlier fixed-point sums plus the gradients times 2**exponent; a device needs one launch.
 
-    An earlier sum may be its own output. If a magnitude is too large for its scale, or no number, that sum is unusable.
+    An earlier sum may be its own output. Return each gradient's largest magnitude: if that is too large for its scale,
+    or no number, the sum is unusable.
     """
     if out and not out[0].is_cpu:
         return in_torch.add_all(gradients, earlier, out, exponents)
@@ -94,9 +95,10 @@ def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
 def to_float(
     sums: torch.Tensor, ranges: Sequence[Range], out: torch.Tensor, scales: Sequence[tuple[int, int, int]]
 ) -> None:
-    """Convert one flat tensor of fixed-point sums, which has the elements of `ranges` in `out`, one after another.
+    """Convert one flat tensor of fixed-point sums to float32, into some `ranges` of `out`.
 
-    `scales`, (start, stop, exponent), cover all elements of `out`.
+    `sums` has the elements of these ranges one after another. `scales`, (start, stop, exponent), cover all elements of
+    `out`.
     """
     scale_starts = [start for start, *_ in scales]
     sources = list[torch.Tensor]()
@@ -132,6 +134,7 @@ class MagnitudeReader(Generic[Key]):
         self._on_device = list[torch.Tensor]()
 
     def add(self, keys: Sequence[Key], magnitudes: Magnitudes) -> None:
+        """Pass on the magnitude for each key: at once from a list, and from a device after the `pending_reads`."""
         if isinstance(magnitudes, torch.Tensor):
             self._keys += keys
             self._on_device.append(magnitudes)

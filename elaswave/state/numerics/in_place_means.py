@@ -123,6 +123,7 @@ class InPlaceMeans:
         return means
 
     def _shares_of(self, bucket: range, workers: CollectiveGroup) -> list[Share]:
+        """Return for each worker its equal share of a bucket's elements, whose means it computes; cached."""
         key = bucket, workers.size
         if key not in self._shares:
             bounds = self._bounds[bucket.start : bucket.stop]
@@ -141,7 +142,14 @@ def _compute_share(
     exposed: ExposedTensors | None = None,
     own_rank: int = 0,
 ) -> None:
-    """Write this worker's share of the means. Each worker's table lists its totals, its gradients, and its means."""
+    """Compute this worker's share of the means from the memory of all workers, block by block.
+
+    Args:
+        tables: for each worker, the addresses and element sizes of its totals, its gradients, and its means.
+        exponents: those of the parameters' fixed-point scales; None for fast sums.
+        weight: the divisor of the sums.
+        exposed: reads the other workers' memory; None if this worker is alone.
+    """
     addends = [
         (rank, tensors, None if rank == own_rank else scratch(BLOCK, torch.int64))  # room for a block of any dtype
         for rank, table in enumerate(tables)

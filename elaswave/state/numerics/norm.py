@@ -70,6 +70,7 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
 
 @lru_cache(maxsize=16)
 def _chunk_starts(ranges: tuple[tuple[int, int], ...]) -> torch.Tensor:
+    """Return the offset within a shard at which each chunk of its global `ranges` begins."""
     starts: list[int] = []
     local = 0
     for start, stop in ranges:

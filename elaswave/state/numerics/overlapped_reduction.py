@@ -134,7 +134,10 @@ class OverlappedReduction:
         weight: Callable[[], float],
         num_buckets: int,
     ) -> None:
-        """Register hooks that start the first `num_buckets` buckets, each once its `expected` gradients are there."""
+        """Register hooks that start to reduce each of the first `num_buckets` buckets once its gradients are there.
+
+        `expected`: the indices of the parameters whose gradients are waited for. `weight` returns the batch's weight.
+        """
         self._parameters = parameters
         self._missing_gradients = [{index for index in bucket if index in expected} for bucket in self._buckets]
 
@@ -151,7 +154,7 @@ class OverlappedReduction:
                     self._hooks.append(parameters[index].register_post_accumulate_grad_hook(hook))
 
     def _snapshot_gradients(self, bucket: range) -> dict[int, torch.Tensor]:
-        """Note what the gradients of a bucket are now; returns them weighted."""
+        """Return a bucket's weighted gradients by index, and note their state, so `end_batch` sees later changes."""
         weighted = dict[int, torch.Tensor]()
         gradients = list[torch.Tensor]()
         for index in bucket:
@@ -201,6 +204,7 @@ class OverlappedReduction:
     # -- the reduction -------------------------------------------------------------------------------------------
 
     def start_remaining(self, last_gradients: Mapping[int, torch.Tensor]) -> None:
+        """Start to reduce the buckets that backward hasn't started, with the weighted gradients of the last batch."""
         self._remove_hooks()
         for bucket in self._buckets[self._num_started :]:
             self._start_next_bucket({index: last_gradients[index] for index in bucket if index in last_gradients})
@@ -246,7 +250,10 @@ class OverlappedReduction:
         return self._results
 
     def close(self) -> None:
-        """Give up the results; the members may still be the same, and must be done with it together."""
+        """Discard the reduction. If all its buckets have started and no member has changed, wait for it to end first.
+
+        The members must be done with it together.
+        """
         self._remove_hooks()
         self._jobs.put(None)
         if not self.has_other_members and self._num_started == len(self._buckets):

@@ -83,6 +83,7 @@ class Overrides:
         self._libraries: list[torch.library.Library] = []
 
     def replace(self, name: str, kernel: Kernel) -> None:
+        """Let `kernel` compute the operation `name`; it gets all arguments by name, with their defaults."""
         parameters = _operation(name)._schema.arguments
         defaults = {parameter.name: parameter.default_value for parameter in parameters}
 
@@ -96,6 +97,7 @@ class Overrides:
         self._libraries.append(library)
 
     def wrap(self, name: str, wrapper: Callable[[str, Kernel, Arguments], Any]) -> None:
+        """Put `wrapper` in front of an operation; it gets the name, the present kernel and each call's arguments."""
         self.replace(name, partial(wrapper, name, present_kernel(name, self._device_type)))
 
     def remove(self) -> None:

@@ -97,6 +97,7 @@ class Scaled:
         return any(0 < magnitude < self._smallest or self._bound <= magnitude < math.inf for magnitude in scaled)
 
     def rescale(self, largest: Sequence[float]) -> None:
+        """Choose each parameter's scale anew for its `largest` gradient on all workers, unless that is 0 or inf."""
         for index, magnitude in enumerate(largest):
             if 0 < magnitude < math.inf:
                 self.exponents[index] = exponent_for(top_of(magnitude), self._bound)
@@ -134,6 +135,7 @@ class Scales:
         return self.squares if squared else self.gradients
 
     def to_scalars(self) -> dict[str, int]:
+        """Return the scales as named numbers to store with a state; empty if they have never changed."""
         if not self.changes:
             return {}
         gradients = {f"{SCALES_PREFIX}{index}": exponent for index, exponent in self.gradients.items()}
@@ -155,13 +157,22 @@ class Scales:
         return cls(gradients=gradients, squares=squares, changes=changes)
 
     def common(self, num_parameters: int, *, squared: bool) -> int:
-        """Return the lowest exponent among all parameters; one that is missing counts as 0."""
+        """Return the lowest exponent among all parameters: the one scale with which the gradient's norm is summed.
+
+        A parameter that is missing counts as 0. `squared`: take the scales of squared gradients.
+        """
         exponents = self.of(squared=squared)
         lowest = min(exponents.values(), default=0)
         return lowest if len(exponents) == num_parameters else min(lowest, 0)
 
     def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
-        """Return new scales that the gradients of a step fit. `tops`: per parameter, `top_of` its largest gradient."""
+        """Return new scales that the gradients of a step fit, so that it can be computed again.
+
+        Args:
+            tops: per parameter, `top_of` its largest gradient.
+            bound: the limit for scaled gradients; see `bound_of`.
+            squared: change the scales of squared gradients.
+        """
         exponents = dict(self.of(squared=squared))
         highest = math.frexp(bound)[1] - 1
         limit = _limit(quiet=max(tops, default=0) <= QUIET_BITS, squared=squared)
@@ -181,7 +192,10 @@ class Scales:
 
 
 def _limit(*, quiet: bool, squared: bool) -> int:
-    """Return the exponent of the largest allowed scale; squares get no more than 1, as they don't need precision."""
+    """Return the exponent of the largest allowed scale; `quiet`: all gradients are tiny, see `QUIET_BITS`.
+
+    Squares get no scale above 1, as they don't need precision.
+    """
     return UNLIMITED if quiet and not squared else 0
 
 
@@ -218,4 +232,8 @@ def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tupl
 
 
 def computes_again(too_large: bool, too_small: bool, changes: int, step: int) -> bool:
+    """Return whether a step is computed again with new scales, as gradients were too large or too small for theirs.
+
+    Small ones count only while the scales have had few `changes` for so many steps; see `CHANGES`.
+    """
     return too_large or (too_small and changes < CHANGES + step // STEPS_PER_CHANGE)

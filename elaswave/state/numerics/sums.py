@@ -110,7 +110,10 @@ class Sums(Scaled):
         self._add_last_to_total()
 
     def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
-        """Add the parameters' gradients, times a weight, and remove them; `is_last`: no batch follows here."""
+        """Add the parameters' gradients of one batch, times its weight, to the sums, and remove them.
+
+        `is_last`: no batch follows on this worker. `may_overwrite`: the gradients may be weighted in place.
+        """
         self._last_weight = weight
         gradients = dict[int, torch.Tensor]()
         in_reduction = self._overlapped.end_batch(weight) if self._overlapped else {}
@@ -160,6 +163,7 @@ class Sums(Scaled):
                     }
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
+        """Add a batch's gradients to the total; or `keep` those of the last batch apart, to reduce them from there."""
         if not keep:
             self._add_to_total(gradients)
             return
@@ -173,6 +177,7 @@ class Sums(Scaled):
         self._add_to_total(gradients)
 
     def _add_to_total(self, gradients: FlatGradients) -> None:
+        """Add gradients to this worker's total, and note their largest magnitudes for the check of the scales."""
         if not gradients:
             return
         for addends in self._addends(gradients):
@@ -286,14 +291,20 @@ class Sums(Scaled):
     def _complete_overlapped(
         self, workers: CollectiveGroup, weight: float, divisor: float, results: dict[range, list[torch.Tensor]]
     ) -> list[torch.Tensor]:
-        """Return the means of all parameters, from the results of `_reduce_bucket`."""
+        """Return the means of all parameters, from the `results` of the reduction that overlapped with backward.
+
+        That has divided by `divisor`: the step's total `weight` if it was guessed, and otherwise 1.
+        """
         means = [mean for bucket in reversed(self._buckets) for mean in results[bucket]]
         if divisor != weight:
             torch._foreach_div_(means, divisor_on(self.device, weight))
         return means
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        """Set the mean as every parameter's gradient; None if no batch of any worker had one."""
+        """Set the mean over the step as every parameter's gradient; None unless some worker's batch has `touched` it.
+
+        A parameter whose `largest` gradient on all workers is infinite gets NaN.
+        """
         self._last_gradients = {}
         for index, parameter in enumerate(self.parameters):
             if not touched[index]:
@@ -305,12 +316,14 @@ class Sums(Scaled):
             parameter.grad = _as_gradient_of(parameter, mean)
 
     def _reduce_all(self, workers: CollectiveGroup, weight: float) -> list[torch.Tensor]:
+        """Reduce all parameters without overlap, and return their sums over all workers, divided by `weight`."""
         means = self._reduce_in_place(workers, weight, self._indices, self._last_gradients)
         if means is not None:
             return means
         return self._reduce_packed(workers, weight, self._indices, self._complete_total())
 
     def _complete_total(self) -> torch.Tensor:
+        """Return this worker's sums of all its batches, with zeros for the parameters that had no gradient."""
         self._add_last_to_total()
         for index in self._indices:
             if not self._is_in_total[index]:
@@ -334,6 +347,7 @@ class Sums(Scaled):
     def _reduce_in_place(
         self, workers: CollectiveGroup, weight: float, bucket: range, gradients: FlatGradients
     ) -> list[torch.Tensor] | None:
+        """Return a bucket's means, computed straight from the other workers' memory; None where that can't be read."""
         if self.device != CPU:
             return None
         totals = [self._total_of(index) for index in bucket]
@@ -365,6 +379,7 @@ class Sums(Scaled):
         return self._share_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
 
     def _sum_own_share(self, workers: CollectiveGroup, packed: torch.Tensor) -> torch.Tensor:
+        """Reduce-scatter the packed sums, and return this worker's share of their sum over all workers."""
         if workers.size == 1:
             return packed
         start, stop = share_of(workers.rank, len(packed), workers)
@@ -376,6 +391,10 @@ class Sums(Scaled):
     def _share_means(
         self, workers: CollectiveGroup, weight: float, bucket: range, size: int, own_sums: torch.Tensor
     ) -> list[torch.Tensor]:
+        """Turn this worker's share of a bucket's sums into means, gather all shares, and return them by parameter.
+
+        `weight` is the divisor. `size`: the number of elements of all shares, with padding.
+        """
         first = self._bounds[bucket.start][0] if bucket else 0
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
         # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
@@ -453,7 +472,7 @@ class Sums(Scaled):
         return [all_means[low:high] for low, high in self._bounds]
 
     def _pack_pieces(self, pieces: Sequence[Piece], out: torch.Tensor) -> None:
-        """Write this worker's sums of a block."""
+        """Write to `out` this worker's fixed-point sums, over all its batches, of some pieces of parameters."""
         for index, in_parameter, in_block in pieces:
             total = self._total_of(index)
             out[in_block] = 0 if total is None else total[in_parameter]

@@ -33,6 +33,7 @@ class NarrowSums(Sums):
     def _reduce_bucket(
         self, workers: CollectiveGroup, weight: float, bucket: range, gradients: FlatGradients
     ) -> list[torch.Tensor]:
+        """Return only this worker's share of a bucket's sums; `_complete_overlapped` turns the shares into means."""
         packed = self._pack_bucket(bucket, gradients, workers.size)
         with on_stream(self._stream, packed):
             return [self._sum_own_share(workers, packed)]
@@ -40,6 +41,7 @@ class NarrowSums(Sums):
     def _complete_overlapped(
         self, workers: CollectiveGroup, weight: float, divisor: float, results: dict[range, list[torch.Tensor]]
     ) -> list[torch.Tensor]:
+        """Turn this worker's shares of the sums, the `results` by bucket, into the means of all parameters."""
         means = list[torch.Tensor]()
         for bucket in reversed(self._buckets):
             (own_sums,) = results.pop(bucket)
@@ -47,6 +49,7 @@ class NarrowSums(Sums):
         return means
 
     def _reduce_all(self, workers: CollectiveGroup, weight: float) -> list[torch.Tensor]:
+        """Reduce all parameters without overlap, and return their means; bucket by bucket, which takes less memory."""
         total = self._complete_total()
         means = list[torch.Tensor]()
         for bucket in reversed(self._buckets):
@@ -89,6 +92,7 @@ class WideSums(Sums):
         """Return None: these sums are reduced only after the last batch."""
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
+        """Add float64 gradients to the sums, each element as a high and a low fixed-point integer."""
         for index, values in gradients.items():
             magnitude = float(values.abs().max()) if len(values) else 0.0
             self._note_magnitude(index, 0.0 if magnitude <= WIDE_SMALLEST else magnitude)
@@ -103,6 +107,10 @@ class WideSums(Sums):
         self.reduce(workers, weight)
 
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:
+        """Sum the integer pairs over all workers, and keep their float64 means for `set_gradients`.
+
+        `weight`: the total weight of the step's batches.
+        """
         for (start, stop), touched in zip(self._bounds, self.touched, strict=True):
             if not touched:
                 self._pairs[start:stop] = 0

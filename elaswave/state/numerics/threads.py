@@ -37,7 +37,10 @@ _script_choices: _ScriptChoices | None = None  # None while they hold
 
 
 def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
-    """Fix the number of torch's threads, and allow only deterministic kernels, or leave these to the script."""
+    """Fix the number of torch's threads; with `exactly`, also allow only deterministic kernels.
+
+    Otherwise the choice of kernels is left to the script.
+    """
     torch.set_num_threads(num_threads)
     if exactly:
         _pin_kernels()
@@ -46,6 +49,7 @@ def pin_threads(num_threads: int, *, exactly: bool = True) -> None:
 
 
 def _pin_kernels() -> None:
+    """Make torch, cuBLAS, flash-attn and the compilers deterministic, and remember the script's own settings."""
     global _script_choices
     memory: Any = torch.utils.deterministic
     _script_choices = _script_choices or _ScriptChoices(
@@ -127,6 +131,7 @@ _OPENMP = re.compile(r"/lib(gomp|iomp5|omp)\b[^/]*\.so[^/]*$")
 
 
 def are_flushed() -> bool:
+    """Return whether this thread flushes denormal numbers to zero."""
     return sys.float_info.min / 2 == 0.0
 
 
@@ -196,6 +201,7 @@ def end_pools() -> bool:
 
 
 def _openmp() -> Iterator[ctypes.CDLL]:
+    """Yield the OpenMP runtimes that this process has loaded."""
     maps = Path("/proc/self/maps")
     lines = maps.read_text().splitlines() if maps.exists() else []
     for path in sorted({line.split(maxsplit=5)[-1] for line in lines if _OPENMP.search(line)}):

@@ -89,6 +89,10 @@ class AdamW(torch.optim.Optimizer):
     def _update(
         self, before: Shard, after: Shard, stretches: torch.Tensor, group: Mapping[str, Any], scale: float
     ) -> None:
+        """Count a step of one parameter group, and write the update of its elements from `before` to `after`.
+
+        `stretches`: the (begin, end) of these elements. `scale` multiplies the gradient.
+        """
         group_state = self._state_of(group["params"][0])
         group_state["step"].add_(1)
         step = group_state["step"].item()

@@ -72,7 +72,7 @@ class Layout:
         return tuple(by_member)
 
     def pieces(self, shard: int) -> tuple[tuple[int, Ranges], ...]:
-        """Return for each bucket of a member its number, and where the member's spans of it lie in its shard."""
+        """Return for each bucket of a member its number, and the ranges that it takes up in that member's `shard`."""
         offsets = _offsets(self.unit_sizes)
         ranges_by_bucket = {
             number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members
@@ -226,7 +226,11 @@ def supply(old: Layout, holders: Sequence[Sequence[str]], wanted: Mapping[str, R
 
 
 def addends(held: Mapping[str, Ranges], wanted: Mapping[str, Ranges]) -> tuple[Transfer, ...]:
-    """Return the transfers of partial sums, which are each worker's part 0, to the workers that add them up."""
+    """Return the transfers that bring partial sums to the workers that add them up.
+
+    By worker id, `held` are the ranges of which it has partial sums, as its shard 0, and `wanted` those that it adds
+    up.
+    """
     return tuple(
         Transfer(source=source, destination=destination, shard=0, start=start, stop=stop)
         for destination, needed in wanted.items()
@@ -242,6 +246,10 @@ def _numbered(shards: Iterable[Ranges]) -> list[tuple[int, int, int]]:
 def _transfers(
     old: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str], wanted: Sequence[tuple[int, int, int]]
 ) -> tuple[Transfer, ...]:
+    """Return the transfers that fill the `wanted` ranges from the `holders` of the old shards, merged where adjacent.
+
+    Each row of `wanted` is a start, a stop, and the index of its receiver in `owners`.
+    """
     starts, stops, old_shards, targets = _segments(old, wanted)
     sources = _sources(stops - starts, old_shards, targets, holders, owners)
     merged: list[Transfer] = []
@@ -289,7 +297,11 @@ def _sources(
     holders: Sequence[Sequence[str]],
     owners: Sequence[str],
 ) -> Mapping[tuple[int, int], str]:
-    """Choose for each pair of old shard and target the worker that gives all these elements."""
+    """Choose for each pair of old shard and receiver the worker that sends those elements.
+
+    It is the receiver itself if that holds the shard, else the least loaded holder. The three arrays have an entry for
+    each segment; `targets` index `owners`.
+    """
     codes = old_shards * len(owners) + targets
     pairs = _distinct(codes)
     pair_sizes = np.bincount(np.searchsorted(pairs, codes), weights=sizes)

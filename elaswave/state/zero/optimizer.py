@@ -110,6 +110,7 @@ class ShardedOptimizer:
         return self._slots
 
     def _views_of(self, slot: ShardSlot) -> Views:
+        """Pair each parameter that the torch optimizer steps with its part of a slot's weights and state, by kind."""
         return [
             (parameter, {kind: tensor[first:last] for kind, tensor in slot.tensors.items()})
             for parameter, first, last in chain(*self._parameters)
@@ -139,6 +140,7 @@ class ShardedOptimizer:
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def initialise(self, master: torch.Tensor) -> None:
+        """Commit version 0: these master weights, and no optimizer state yet."""
         slot = self.staging()
         slot.raw.zero_()
         slot.tensors[MASTER].copy_(master)
@@ -151,7 +153,11 @@ class ShardedOptimizer:
         return self._slots[self._current]
 
     def adopt(self, version: int, scalars: Scalars) -> None:
-        """Commit the state that was written into `staging()`; raises as `match_scalars` does."""
+        """Commit the state that was written into `staging()` as this version.
+
+        `scalars`: the state that isn't per element, such as step counts. Raises ConfigError if they are of other
+        parameter groups.
+        """
         slot = self._slots[self._current]
         slot.scalars = dict(match_scalars(scalars, self.rule.groups))
         slot.version = version
@@ -173,10 +179,11 @@ class ShardedOptimizer:
 
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
-        """Compute the next version in the other slot, and return it; the committed version is unchanged.
+        """Compute the next version of weights and state in the other slot, and return it; the committed one stays.
 
         Args:
             gradient: the reduced gradient, as float32 or fixed-point sums; it is not changed.
+            scale: a factor on the gradient, as for clipping.
             start: weights to start from in place of the committed ones.
         """
         source = self._slots[self._current]
@@ -200,6 +207,7 @@ class ShardedOptimizer:
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
+        """Fill the other slot by an optimizer that reads one slot and writes another; for the arguments, see `step`."""
         source = self._slots[self._current].tensors
         target = self._slots[self._other].tensors
         weights = source[MASTER] if start is None else start
@@ -209,6 +217,10 @@ class ShardedOptimizer:
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
+        """Copy the committed version to the other slot, and let an ordinary torch optimizer step it there.
+
+        The gradient is multiplied by `scale`; `start`, if given, replaces the weights before the step.
+        """
         source = self._working_slots[self._current]
         target = self._working_slots[self._other]
         gradient = as_float(gradient) * scale
@@ -226,6 +238,7 @@ class ShardedOptimizer:
         self.select((self.committed or 0) + 1)
 
     def discard(self, version: int) -> None:
+        """Drop this version if it is in the slot that isn't committed, as after a step that doesn't count."""
         slot = self._slots[self._other]
         if slot.version == version:
             slot.version = None
@@ -235,7 +248,10 @@ class ShardedOptimizer:
         self._current = self._slots.index(self.state(version))
 
     def _bind_optimizer(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
-        """Return the torch optimizer, with its parameters and state pointing into the slot of `views`."""
+        """Return the torch optimizer, with its parameters and state pointing into the slot of `views`.
+
+        It also gets the `scalars`: the state that isn't per element, such as step counts.
+        """
         for parameter, tensors in views:
             parameter.data = tensors[MASTER]
         if scalars[FRESH] or self._optimizer is None:
@@ -262,6 +278,7 @@ class ShardedOptimizer:
         return self._optimizer
 
     def _sentinel_of(self, group: Mapping[str, Any]) -> nn.Parameter:
+        """Return a parameter group's dummy parameter, which has its scalar state even if the shard has none of it."""
         return next(
             parameter
             for parameter in reversed(group["params"])
@@ -269,6 +286,7 @@ class ShardedOptimizer:
         )
 
     def _set_scalars(self, state: dict[str, Any], values: Scalars) -> None:
+        """Write single numbers, such as the step count, into a parameter's `state`, in the types that it expects."""
         for name, value in values.items():
             dtype = self.rule.schema.scalars[name]
             if dtype is None:
@@ -290,6 +308,10 @@ class ShardedOptimizer:
                     state[kind] = tensor
 
     def _read_scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
+        """Return the optimizer's state that isn't per element, such as step counts, to store it with a version.
+
+        Names begin with the number of their parameter group.
+        """
         scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(self.rule.groups)}
         for index, group in enumerate(optimizer.param_groups):
             state = optimizer.state[self._sentinel_of(group)]
@@ -328,6 +350,7 @@ class DeviceOptimizer(ShardedOptimizer):
         return [ShardSlot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
 
     def on_device(self, version: int) -> ShardSlot:
+        """Return a version in the device's memory; it is copied from the host if only that has it."""
         index = self._slots.index(super().state(version))
         on_device = self._working_slots[index]
         on_host = self._slots[index]
@@ -385,6 +408,7 @@ class DeviceOptimizer(ShardedOptimizer):
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
+        """Step on the device from one slot into the other, and begin to copy the result to the host; see `step`."""
         index, target = self._prepare_step()
         source = self._working_slots[self._current].tensors
         weights = source[MASTER] if start is None else start.to(self.device)
@@ -410,6 +434,10 @@ class DeviceOptimizer(ShardedOptimizer):
         return index, self._working_slots[index]
 
     def _copy_to_host(self, index: int) -> None:
+        """Queue the copy of the new version in slot `index` to the host, and record an event after each block.
+
+        The weights come first, so that their readers needn't wait for the optimizer's state; see `arrival`.
+        """
         self._working_slots[index].version = (self.committed or 0) + 1
         on_device = self._working_slots[index]
         on_host = self._slots[index]

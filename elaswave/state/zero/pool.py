@@ -95,7 +95,8 @@ class ShardCopy:
     def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
         """Return the memory to receive an update into, in place of the last one.
 
-        It is on the kind of device on which the owner steps.
+        It is on the kind of device on which the owner steps. `rows`: 1 for a gradient, 2 if weights to start from
+        follow it.
         """
         self._update = None
         if len(self._update_rows) != rows:
@@ -109,6 +110,10 @@ class ShardCopy:
         return self._update_rows
 
     def accept_update(self, version: int, scalars: Scalars, scale: float) -> None:
+        """Note that the update in `update_target` has arrived, which leads to this version.
+
+        `scalars`: that version's state that isn't per element. `scale`: the factor on the update's gradient.
+        """
         self._update = version, scalars, scale
 
     @property
@@ -141,6 +146,7 @@ class ShardCopy:
         self.accept(version, scalars)
 
     def _step_on_host(self, version: int, scale: float) -> None:
+        """Apply the received update to `version` on the host, and write the next version into `building`."""
         assert self._rule is not None
         optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
         optimizer.select(version)
@@ -260,9 +266,10 @@ class Pool:
         self._start_transfer(transfer)
 
     def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
-        """Start to send the update that leads to a version, as `start_state` does for a whole one; see `ShardCopy`.
+        """Start to send the holders the gradient (`update`) from which they compute `version` of this worker's shard.
 
-        `scale` is that of its gradient.
+        Otherwise this is like `start_state`; see `ShardCopy`. `scale` is the factor on that gradient, and `scalars` are
+        the version's state that isn't per element.
         """
         self._start_transfer(CopyTransfer(version=version, scalars=scalars, scale=scale, payload=update))
 
@@ -297,6 +304,7 @@ class Pool:
         return self._group.mesh.read(tensors)
 
     def _begin(self, transfer: CopyTransfer, num_bytes: int) -> None:
+        """Make this the transfer under way, and count its bytes; raise ValueError if the last one isn't finished."""
         if self._transfer is not None:
             raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
         self._transfer = transfer
@@ -307,6 +315,7 @@ class Pool:
         return [member for member in self.holders[own_shard] if (own_shard, member) not in transfer.skipped]
 
     def _start_transfer(self, transfer: CopyTransfer) -> None:
+        """Post the receives for the copies that this worker keeps, and send its own payload if the host has it."""
         assert transfer.payload is not None
         self._begin(transfer, transfer.payload.nbytes)
         for shard, copy in self.copies.items():
@@ -350,7 +359,7 @@ class Pool:
             copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
 
     def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
-        """Return an offer for every complete shard here: this worker's own at these versions, and all copies."""
+        """Return what this worker can contribute to a recovery: its own shard at these versions, and its copies."""
         versions_by_shard = {self._own_shard: shard_versions} | {
             shard: copy.versions for shard, copy in self.copies.items()
         }

@@ -115,6 +115,7 @@ class Remap:
         return self
 
     def post_receives(self) -> None:
+        """Begin to receive all messages for this worker, straight into the target where that is possible."""
         for peer, transfers in self._messages(self._incoming, "source"):
             for kind, dtype in self._kinds.items():
                 in_place = None if self._adds else _view_in_place(self._target, kind, dtype, transfers)
@@ -132,6 +133,7 @@ class Remap:
         )
 
     def pack(self) -> None:
+        """Build the messages for `send`; workers that get the same ranges share one."""
         messages: dict[object, torch.Tensor] = {}
         for peer, transfers in self._outgoing:
             for kind, dtype in self._kinds.items():
@@ -207,9 +209,10 @@ class Remap:
         self.unpack()
 
     def _messages(self, transfers: Sequence[Transfer], role: str) -> list[tuple[int, list[Transfer]]]:
-        """Return the peer and the ranges of each message.
+        """Group transfers into messages, and return the peer's rank and the transfers of each.
 
-        Large ranges travel alone, and a peer's small ones together.
+        `role` names the field of a transfer that has the peer. Large ranges travel alone, and a peer's small ones
+        together.
         """
         by_peer: dict[int, list[Transfer]] = {}
         ranks = {worker_id: rank for rank, worker_id in enumerate(self._group.members)}
@@ -223,6 +226,7 @@ class Remap:
         return messages
 
     def _pack(self, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]) -> torch.Tensor:
+        """Return one message with the tensor `kind` of these transfers: a view of the shard, or else a copy."""
         in_place = _view_in_place(self._sources[transfers[0].shard], kind, dtype, transfers)
         if in_place is not None:
             return in_place
@@ -270,6 +274,7 @@ class _IndexedPart:
 def _view_in_place(
     index: _IndexedPart, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]
 ) -> torch.Tensor | None:
+    """Return the view of a shard that can serve as the message of these transfers; None if it must be packed."""
     if len(transfers) != 1 or index.tensors[kind].dtype != dtype:
         return None
     return index.find(kind, transfers[0].start, transfers[0].stop)

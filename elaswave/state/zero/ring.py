@@ -73,6 +73,7 @@ def holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None = 
 
 @lru_cache(maxsize=8)  # when a spare replaces a worker at once, the next view has the same members in this respect
 def _holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None) -> tuple[tuple[int, ...], ...]:
+    """Compute `holders`: each copy goes a fixed shift around the circle of members, and flawed ones are moved."""
     size = len(domains)
     domain_of = _codes(domains)
     stage_of = _codes(range(size) if stages is None else stages)
@@ -93,6 +94,7 @@ def _holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None) 
 
 
 def most_copies(copies: int) -> int:
+    """Return how many copies one member may have to keep, if each shard has `copies` of them."""
     return max(LOAD_MAX * copies, SHARDS_MAX)
 
 
@@ -130,7 +132,10 @@ def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
 
 
 def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray]) -> np.ndarray:
-    """Return each owner's holder under the shift around the circle that has the fewest flaws."""
+    """Return each owner's holder of one more copy, under the shift around the circle that has the fewest `_flaws`.
+
+    `domains` and `stages` are by position in the circle; `chosen` has the holders of the earlier copies.
+    """
     size = len(domains)
     positions = np.arange(size)
 
@@ -142,6 +147,7 @@ def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.nda
 
 
 def _shifts(domains: np.ndarray) -> set[int]:
+    """Return the shifts around the circle worth trying: short ones, and multiples of the largest domain's size."""
     size = len(domains)
     longest = int(np.bincount(domains).max())
     shifts = set[int]()
@@ -222,9 +228,10 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
 def is_swap(
     offers: Sequence[Sequence[ShardOffer]], held: Sequence[Sequence[int]], layout_epoch: int, version: int
 ) -> bool:
-    """Return whether some members have nothing of a layout, and all others just the shards that they are to keep.
+    """Return whether replacements have only taken the places of failed members, so that a layout can stay.
 
-    `offers` are by member; `held` is the result of `holders` for these members.
+    That is so if some members have nothing of it, and all others just the shards that they are to keep. `offers` are by
+    member; `held` is the result of `holders` for these members.
     """
     to_keep = [{member} for member in range(len(held))]
     for shard, members in enumerate(held):
@@ -240,9 +247,10 @@ def is_swap(
 
 
 def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[str, ...]:
-    """Choose the worker that serves each shard.
+    """Choose the worker that serves each shard in a restore.
 
-    Owners serve their own; the rest is distributed, starting with the shards that fewest workers have.
+    Owners serve their own; the rest is distributed, starting with the shards that fewest workers have. By shard,
+    `ordered` lists the workers that have it, its owner first, and `owned` tells whether that owner is among them.
     """
     servers: dict[int, str] = {i: workers[0] for i, workers in enumerate(ordered) if owned[i]}
     load: dict[str, int] = {}
@@ -258,6 +266,7 @@ def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[s
 def _most_complete(
     by_state: Mapping[tuple[int, int], Mapping[int, object]], num_shards: Mapping[int, int]
 ) -> LostState:
+    """Describe the version that lacks the fewest shards, for the error when no version can be restored."""
     if not by_state:
         return LostState(layout_epoch=None, version=None, shards=())
     version, epoch = min(by_state, key=lambda key: (num_shards[key[1]] - len(by_state[key]), -key[0], -key[1]))

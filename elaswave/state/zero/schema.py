@@ -73,6 +73,7 @@ def groups_by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -
 
 
 def groups_by_choice(parameters: "Sequence[Parameter]", choose: ChooseOptions) -> Groups:
+    """Group the parameters to which the user's function `choose` gives equal options; None freezes a parameter."""
     options: list[Mapping[str, Any]] = []
     numbers: list[int | None] = []
     for parameter in parameters:
@@ -96,6 +97,10 @@ def make_groups(
     *,
     is_custom: bool = True,
 ) -> Groups:
+    """Build the `Groups` in which each parameter is in the group with its number, or frozen if that is None.
+
+    `options`: those of each group. Raises ConfigError if all parameters are frozen.
+    """
     if parameters and set(numbers) == {None}:
         raise ConfigError("groups", None, "no parameter is trained; put at least one into a group")
     spans: dict[int | None, list[Range]] = {}
@@ -124,7 +129,10 @@ def group_marks(groups: Groups) -> Mapping[str, int]:
 
 
 def match_scalars(scalars: Scalars, groups: Groups) -> Scalars:
-    """Assign stored scalars to these groups; raises ConfigError if their groups can't be matched with these."""
+    """Return a checkpoint's `scalars`, such as step counts, renumbered for this run's parameter groups.
+
+    Raises ConfigError if the checkpoint's groups can't be matched with these.
+    """
     marks = group_marks(groups)
     stored_marks = {name: value for name, value in scalars.items() if name.startswith(MARK_PREFIX)}
     if marks == stored_marks or scalars.get(FRESH):
@@ -248,6 +256,7 @@ class _Trial:
             raise ConfigError("optimizer.name", name, why) from error
 
     def step(self) -> None:
+        """Step the optimizer with the next random gradients; raise NotElastic if it fails on flat parts of weights."""
         for parameters in self.parameters:
             lengths = [p.numel() for p in parameters]
             gradient = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(self._device)
@@ -263,6 +272,7 @@ class _Trial:
             raise NotElastic("optimizer.name", type(self.optimizer).__name__, reason, remedy) from error
 
     def copied(self, schema: Schema) -> "_Trial":
+        """Return a new trial that has only what a snapshot would restore, to test that the optimizer needs no more."""
         other = copy.copy(self)
         other.random = torch.Generator()
         other.random.set_state(self.random.get_state())
@@ -276,6 +286,7 @@ class _Trial:
         return other
 
     def schema(self) -> Schema:
+        """Sort the optimizer's present state into tensors per element and scalars; raise ConfigError for any other."""
         kinds: dict[str, torch.dtype] = {MASTER: torch.float32}
         scalars: dict[str, torch.dtype | None] = {}
         for parameter in (parameters[0] for parameters in self.parameters):
@@ -293,11 +304,13 @@ class _Trial:
         return Schema(kinds=kinds, scalars=scalars, group_scalars=self._changed_group_scalars())
 
     def bits(self, kind: str) -> torch.Tensor:
+        """Return the bytes of the weights or of one kind of state, of all parameters, to compare trials bit by bit."""
         parts = [p for parameters in self.parameters for p in parameters]
         values = [p.detach() if kind == MASTER else self.optimizer.state[p].get(kind) for p in parts]
         return torch.cat([tensor for tensor in values if tensor is not None]).contiguous().view(torch.uint8)
 
     def _changed_group_scalars(self) -> tuple[str, ...]:
+        """Return the names of the numbers that the optimizer itself has changed in its parameter groups."""
         changed: dict[str, None] = {}
         for group, before in zip(self.optimizer.param_groups, self.initial_groups, strict=True):
             for name, value in group.items():
@@ -311,6 +324,7 @@ class _Trial:
 
 
 def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an elementwise optimizer") -> ConfigError:
+    """Return the error for an optimizer that can't be sharded; if it has `fused=True`, that is given as the reason."""
     if any(group.get("fused") for group in optimizer.param_groups):
         why = "fused=True rounds the last elements of a tensor in another way"
         remedy = "leave it out"
@@ -399,10 +413,12 @@ class UpdateRule:
 
 
 def tiny_optimizer(make: MakeOptimizer, groups: Groups) -> torch.optim.Optimizer:
+    """Make the optimizer with one dummy element in each group, to inspect its type and options."""
     return make(with_options([[nn.Parameter(torch.zeros(1))] for _ in groups.options], groups.options))
 
 
 def options_of(optimizer: torch.optim.Optimizer, without: Collection[str] = ()) -> Options:
+    """Return a copy of the options of each parameter group, `without` those of some names."""
     return tuple(
         {
             name: value.clone() if isinstance(value, torch.Tensor) else value
