@@ -25,6 +25,7 @@ class BackgroundWrites:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
+        """Start with an empty queue and no thread: at creation, and in a forked child, which inherits none."""
         lock = threading.RLock()
         self._has_work = threading.Condition(lock)
         self._has_caught_up = threading.Condition(lock)
@@ -37,7 +38,10 @@ class BackgroundWrites:
     def write(self, target: Hashable, work: Callable[[], object], *, waits: bool = True, retries: bool = False) -> None:
         """Call `work` in the writer thread, in place of a pending write to the same target. Its OSError is dropped.
 
-        With `retries`, it is called again until it succeeds or its folder is gone. Nobody waits for those calls.
+        Args:
+            target: any key for what is written, such as a path.
+            waits: wait up to `STALL_S` for the write, unless the storage is known to stall.
+            retries: call `work` again until it succeeds or its folder is gone. Nobody waits for those calls.
         """
         with self._has_work:
             self._failed.pop(target, None)
@@ -67,6 +71,7 @@ class BackgroundWrites:
                     self._failed[target] = partial(self._try, target, work)
 
     def _run(self) -> None:
+        """Do the queued writes one by one, for ever, in the writer thread. No error of a write ends the loop."""
         while True:
             try:
                 self._take_next()()

@@ -63,6 +63,7 @@ class Keys:
         return ConfigError(f"{self._source}{name}", value, why)
 
     def refusal(self, name: str, value: Any, reason: str, remedy: str) -> NotElastic:
+        """Create the error for a key whose value is valid in the other library, but can't be trained elastically."""
         return NotElastic(f"{self._source}{name}", value, reason, remedy)
 
     def finish(self, without_effect: Container[str]) -> tuple[str, ...]:

@@ -31,10 +31,13 @@ MMAP_BYTES = 32 << 20
 def allocate(
     num_elements: int, dtype: torch.dtype, spare: int = 0, mapping: type[mmap.mmap] = mmap.mmap
 ) -> torch.Tensor:
-    """Return a zeroed flat tensor. A large one has its own memory mapping, which lives as long as the tensor.
+    """Return a zeroed flat tensor on the host. A large one has its own memory mapping, which lives as long as it does.
 
-    Huge pages are allocated and freed much faster, so a dead worker's sockets close sooner; `spare` elements, which may
-    never be used, are not on such pages.
+    The mapping asks for huge pages. They are allocated and freed much faster, so a dead worker's sockets close sooner.
+
+    Args:
+        spare: further elements at the end, which may never be used and so are not on huge pages.
+        mapping: the class of the mapping; with a subclass, as for pinned memory, a small tensor gets one too.
     """
     used_bytes = num_elements * dtype.itemsize
     num_elements = num_elements + spare
@@ -98,6 +101,7 @@ class TensorBlock:
     def __init__(
         self, kinds: Mapping[str, torch.dtype], num_elements: int, allocate: Callable[..., torch.Tensor] = allocate
     ) -> None:
+        """Allocate one buffer, and cut from it a tensor of `num_elements` for each name and dtype in `kinds`."""
         self.kinds = dict(kinds)
         self.num_elements = num_elements
         starts = []
@@ -192,9 +196,11 @@ def why_gpu_is_not_found() -> str:
 
 
 def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False) -> None:
-    """Make a device the current one; if this process `replaces` a dead one, wait until that one's memory is free.
+    """Make a device the current one of this process, and prepare it for training.
 
-    `exactly`: it must give the same bits as the devices of other workers.
+    Args:
+        exactly: it must give the same bits as other workers' devices; raises NotElastic if cuBLAS is set otherwise.
+        replaces: this process replaces a dead one, so wait until the driver has freed that one's memory.
     """
     if device == CPU:
         return
@@ -266,7 +272,7 @@ def usable_memory(device: torch.device) -> int:
 
 
 def never_used_memory(device: torch.device) -> int:
-    """Return the bytes of `usable_memory` that this process has never needed."""
+    """Return the bytes of a device that this process could get beyond its peak so far: the room for extra copies."""
     return max(0, usable_memory(device) - peak_memory(device))
 
 
@@ -398,6 +404,7 @@ class _RegisteredMapping(mmap.mmap):
     """A mapping registered with CUDA, which devices can access by DMA as long as it exists."""
 
     def __init__(self, *_: object, **__: object) -> None:
+        """Pin the new mapping by registering it with CUDA. If that fails, warn once and leave it unpinned."""
         with contextlib.suppress(OSError, AttributeError):  # before registration, which locks the pages
             self.madvise(mmap.MADV_HUGEPAGE)
         address = ctypes.addressof(ctypes.c_char.from_buffer(self))
@@ -480,6 +487,7 @@ class DeviceNotifier:
         self._thread.start()
 
     def _listen(self) -> None:
+        """Poll each watched device event in the notifier's thread, and make `fd` readable when the event completes."""
         while (watched := self._watched.get()) is not None:
             event, done = watched
             with contextlib.suppress(RuntimeError):  # the next use of the device raises the error again
@@ -527,7 +535,10 @@ def fetch_all(tensors: Sequence[torch.Tensor], wait: Wait = torch.Event.synchron
 
 
 def finish_reads(pending: Sequence[PendingRead], read: Read = fetch_all, *others: torch.Tensor) -> list[torch.Tensor]:
-    """Copy tensors to the host with a single wait, and hand each to its receiver; returns the copies of `others`."""
+    """Copy the `pending` tensors to the host, and pass each copy to the function that is paired with the tensor.
+
+    `read` does all copying with a single wait. The tensors in `others` are copied along, and their copies are returned.
+    """
     copies = read([*(tensor for tensor, _ in pending), *others])
     for (_, receive), copy in zip(pending, copies, strict=False):
         receive(copy)

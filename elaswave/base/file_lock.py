@@ -58,6 +58,10 @@ class Lease:
         return Path(f"{self._locked_path}.lease-{self._number}")
 
     def try_acquire(self) -> bool:
+        """Try once to take the lock by creating the lease file, and return whether that worked.
+
+        On success a thread keeps renewing the file.
+        """
         try:
             self._path.touch(exist_ok=False)
         except FileExistsError:
@@ -82,11 +86,13 @@ class Lease:
             self._content = None
 
     def _renew(self) -> None:
+        """Rewrite the lease file every `RENEW_S` until the release, to show others that its holder lives."""
         while not self._is_released.wait(RENEW_S):
             with contextlib.suppress(OSError):
                 self._path.write_bytes(os.urandom(8))
 
     def close(self) -> None:
+        """Release the lock, if this process holds it."""
         if self._renewer.is_alive():
             self._is_released.set()
             self._renewer.join(LEASE_S)

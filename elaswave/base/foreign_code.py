@@ -21,7 +21,10 @@ NEXT_DEFINITION = r"\n {0,%d}(?:def |async def |class |@)"
 
 
 def resolve(target: str) -> list[object]:
-    """Import a target's module, and return the objects that the target names; an empty list if it is missing."""
+    """Import the module of a target `package.module:Class.name`, and return what it names; an empty list if missing.
+
+    `package.module:*.name` gives that attribute of each class of the module that defines it.
+    """
     module, _, path = target.partition(":")
     try:
         if path.startswith("*."):
@@ -33,7 +36,7 @@ def resolve(target: str) -> list[object]:
 
 
 def exists(target: str) -> bool:
-    """Return whether a target exists in the installed library.
+    """Return whether the installed library has a target, a name that is written `package.module:Class.name`.
 
     An attribute of instances exists if the source of the named function, class or one of its bases assigns it.
     """
@@ -53,9 +56,11 @@ def exists(target: str) -> bool:
 
 
 def source_digest(target: str) -> str | None:
-    """Return the digest of a function as its file has it, whatever has replaced it since; None if it isn't there.
+    """Return a digest of the source of the function `package.module:Class.name`; None if its file lacks it.
 
-    Comments, docstrings, annotations, formatting and the release of Python don't count.
+    Patches use it to notice that a library has changed a method that they replace. The file is read, so it doesn't
+    matter what has replaced the function since. Comments, docstrings, annotations, formatting and the release of Python
+    don't count.
     """
     module, _, path = target.partition(":")
     source = _source_of(module, path)

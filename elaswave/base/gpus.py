@@ -59,6 +59,7 @@ def select(gpus: Sequence[Gpu], visible: str | None) -> list[Gpu]:
 
 
 def has_driver_started() -> bool:
+    """Return whether this process has initialized NVIDIA's driver, after which its visible GPUs can't change."""
     return ctypes.CDLL(DRIVER).cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != NOT_INITIALIZED
 
 
@@ -95,6 +96,7 @@ def _handle(driver: ctypes.CDLL, index: int) -> ctypes.c_int:
 
 
 def _uuid(driver: ctypes.CDLL, index: int) -> str:
+    """Return a GPU's UUID as `CUDA_VISIBLE_DEVICES` takes it: `GPU-...`, or `MIG-...` for a partition of a GPU."""
     of_board = ctypes.create_string_buffer(16)
     of_instance = ctypes.create_string_buffer(16)
     driver.cuDeviceGetUuid(of_board, _handle(driver, index))
@@ -119,6 +121,7 @@ def _model(driver: ctypes.CDLL, index: int) -> GpuModel:
 
 
 def _visible_gpus() -> list[Gpu]:
+    """Start the driver, and list the GPUs that this process sees. This runs in the child process of `GpuListing`."""
     visible = os.environ.get(VISIBLE)
     uuids = start_driver(visible)
     labels = visible.split(",") if visible else [str(index) for index in range(len(uuids))]
@@ -129,6 +132,7 @@ class GpuListing:
     """A listing of the GPUs that asks the driver in a new process, which may take seconds."""
 
     def __init__(self, visible: str | None = None) -> None:
+        """Start the listing in the background; `visible` is its `CUDA_VISIBLE_DEVICES`, by default this process's."""
         self._gpus: list[Gpu] = []
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__],

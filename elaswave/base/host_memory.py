@@ -114,6 +114,7 @@ class OomKills:
     """
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
+        """Find the kernel's counter of kills, that of the control group or else of the machine, and note its value."""
         self._clock = clock
         counters = (folder / name for folder in _memory_cgroups() for name in ("memory.events", "memory.oom_control"))
         self._counter = next((path for path in counters if "oom_kill" in _numbers_in(path)), VMSTAT)
@@ -143,6 +144,7 @@ class OomKills:
             return worker_id in self._victims
 
     def _count_kills(self) -> None:
+        """Note the out-of-memory kills since the last reading, and forget those too old to explain a worker's death."""
         now_s = self._clock.monotonic()
         count = _numbers_in(self._counter).get("oom_kill", self._count)
         self._unexplained_s += [now_s] * min(count - self._count, VICTIMS_MAX)

@@ -53,6 +53,7 @@ class LifeMutex:
     """The mutex that a worker's main thread holds while it lives; its memfd, `descriptor`, goes to the watcher."""
 
     def __init__(self) -> None:
+        """Create a robust mutex in shared memory, and lock it. The kernel releases it if this process dies."""
         if threading.current_thread() is not threading.main_thread():
             raise RuntimeError("the main thread must hold the life mutex: it is released when its thread ends")
         self.descriptor = linux.memfd_create("elaswave-life", linux.MFD_CLOEXEC | linux.MFD_ALLOW_SEALING)
@@ -70,7 +71,10 @@ class LifeMutex:
         self._is_held = True
 
     def is_interrupted(self, epoch: int) -> bool:
-        """Return whether the agent has marked the view with this number as interrupted, in the mutex's page."""
+        """Return whether a failure has interrupted the view (membership) with this number.
+
+        The agent marks that in the mutex's page, so the worker learns it without reading a message.
+        """
         return any(start <= epoch < stop for start, stop in _EPOCHS.iter_unpack(self._page[_RING.start : _RING.stop]))
 
     def release(self) -> None:
@@ -89,6 +93,7 @@ class DeathWatch:
     """
 
     def __init__(self, descriptor: int, on_death: Callable[[], None]) -> None:
+        """Check and map the page with a worker's mutex, and start the thread that waits for the worker's death."""
         self._on_death = on_death
         self._is_cancelled = False
         self._interruptions = 0
@@ -105,7 +110,7 @@ class DeathWatch:
         self._thread.start()
 
     def mark_interrupted(self, epochs: range) -> None:
-        """Write the numbers of interrupted views into the shared page, where the worker reads them."""
+        """Tell the worker that a failure has interrupted the views with these numbers, by writing them to its page."""
         offset = _RING[self._interruptions % len(_RING)]
         self._interruptions += 1
         with suppress(ValueError):  # the worker has ended, and its page is closed
@@ -125,6 +130,10 @@ class DeathWatch:
             self._page.close()
 
     def _wait_for_owner(self) -> None:
+        """Wait to lock the worker's mutex, and call `on_death` if the kernel reports that its owner has died.
+
+        An orderly release of the mutex, or `cancel`, ends the wait without that call.
+        """
         while not self._is_cancelled:
             until = SYSTEM.wall() + POLL_S  # pthread_mutex_timedlock counts in wall time
             limit = _Timespec(int(until), int(until % 1 * 1e9))

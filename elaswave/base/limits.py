@@ -65,6 +65,7 @@ def raise_open_files_limit() -> int:
 
 
 def _cgroup_numbers(*names: str) -> Iterator[int]:
+    """Return the numbers in the files with these names, in all control groups of this process and their parents."""
     texts = (kernel_text(folder / name) or "" for folder in cgroup_folders() for name in names)
     return (int(text) for text in texts if text.isdigit())
 

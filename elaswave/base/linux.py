@@ -69,6 +69,10 @@ def require_pidfd() -> None:
 
 
 def _require(name: str, call: Callable[[], int], release: str) -> None:
+    """Try a system call that returns a descriptor, and raise ElasWaveError if it fails.
+
+    `release` is the first version of Linux that has the call, for the remedy.
+    """
     try:
         os.close(call())
     except OSError as error:

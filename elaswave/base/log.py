@@ -27,6 +27,7 @@ class TerminalHandler(logging.Handler):
         self.real_stderr: int | None = None  # the terminal's descriptor while the write sandbox hides all output
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Write a record to stderr. Those of `worker_log` are shown even while the write sandbox hides output."""
         line = self.format(record) + "\n"
         with contextlib.suppress(OSError, ValueError, AttributeError):  # stderr is closed, or None
             if self.real_stderr is not None and record.name == worker_log.name:

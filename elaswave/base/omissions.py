@@ -16,7 +16,7 @@ _told = set[str]()
 
 
 def tell(lack: str, error: Exception) -> None:
-    """Warn once of what is lacking because of an error."""
+    """Warn once that the job goes on without something because of `error`; the text `lack` says without what."""
     if lack not in _told and len(_told) < TOLD_MAX:
         _told.add(lack)
         worker_log.warning(f"{lack} ({traceback.format_exception_only(error)[-1].strip()})")
@@ -37,6 +37,9 @@ def tolerated(lack: str) -> Iterator[None]:
 
 
 def is_of_bookkeeping(error: BaseException) -> bool:
-    """Return whether an error was raised while the job read the script's variables, or admitted a worker."""
+    """Return whether an error arose in work that only serves a recovery, and so may be the job's and not the script's.
+
+    That work is reading the script's variables, and admitting a worker.
+    """
     modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
     return any(module.startswith(BOOKKEEPING) for module in modules)

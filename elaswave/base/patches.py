@@ -60,7 +60,7 @@ class Patch:
         return map(as_chosen, _expanded(*self.rewrites, *self.replaces, *self.reads, *self.since))
 
     def for_classes(self, names: Container[str]) -> "Patch":
-        """Return a copy of the patch whose `reads` and `since` have only the targets within these classes."""
+        """Return a copy of the patch that requires the private names of only these classes, the ones in use."""
 
         def is_wanted(target: str) -> bool:
             return target.partition(":")[2].partition(".")[0] in names
@@ -79,7 +79,7 @@ class Patch:
         return self.changed_source()
 
     def changed_source(self) -> str | None:
-        """Return a message if a rewritten method has an untested source, or else None.
+        """Return a message if the installed library has changed a method that elaswave replaces whole, or else None.
 
         This is the part of `problem` that imports nothing.
         """

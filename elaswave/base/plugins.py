@@ -47,7 +47,10 @@ class Registry(Mapping[str, Plugin]):
 
 
 def import_named(key: str, value: str, known: Iterable[str]) -> Any:
-    """Import the object that `package.module:Class` names; the error also lists the `known` built-in names."""
+    """Import the object that the setting `key` names by its `value`, `package.module:Class`.
+
+    Raises ConfigError if that fails. For a value without a colon, the error lists the `known` built-in names.
+    """
     module, colon, name = value.partition(":")
     if not colon:
         names = sorted(known)
@@ -69,7 +72,10 @@ def import_named(key: str, value: str, known: Iterable[str]) -> Any:
 
 
 def call_factory(key: str, value: str, factory: Callable[..., Any], *arguments: object) -> Any:
-    """Call the user's class or function with these arguments, or with as many of the first ones as it accepts."""
+    """Call the user's class or function with these arguments, or with as many of the first ones as it accepts.
+
+    `key` and `value` are the setting that has named it, for the ConfigError if no number of arguments fits.
+    """
     problem: Exception | None = None
     for number in range(len(arguments), -1, -1):
         try:
@@ -140,6 +146,7 @@ class _MovedModuleFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Return a spec that imports a moved module when its old name is asked for; None for any other name."""
         name = new_name(fullname) if fullname.startswith("elaswave.") else None
         spec = name and importlib.util.find_spec(name)
         if not name or not spec:
@@ -155,5 +162,6 @@ class _MovedModuleLoader(Loader):
         sys.modules[module.__name__] = importlib.import_module(self._name)  # which `import` returns
 
     def get_code(self, fullname: str) -> CodeType | None:
+        """Return the code of the module under its new name, so that `python -m` works with the old name."""
         spec = importlib.util.find_spec(self._name)
         return spec.loader.get_code(self._name) if spec and isinstance(spec.loader, InspectLoader) else None

@@ -20,6 +20,7 @@ class ProcessWatch:
     """
 
     def __init__(self, pid: int, ticks: int) -> None:
+        """Watch the process with this pid; `ticks` is its start time, which tells it from a later one with that pid."""
         self.pid = pid
         self._ticks = ticks
         try:

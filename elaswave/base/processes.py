@@ -184,6 +184,7 @@ def port_holder(port: int) -> str:
 
 
 def _listening_inodes(port: int) -> Iterator[str]:
+    """Yield the inodes of the TCP sockets that listen on a port, from the kernel's tables in /proc."""
     for table in _TCP_TABLES:
         with contextlib.suppress(OSError):
             for line in table.read_text().splitlines()[1:]:
@@ -193,6 +194,7 @@ def _listening_inodes(port: int) -> Iterator[str]:
 
 
 def _has_open(folder: Path, sockets: set[str]) -> bool:
+    """Return whether the process with this folder in /proc has one of the `sockets` open."""
     with contextlib.suppress(OSError):
         for descriptor in os.listdir(folder / "fd"):
             with contextlib.suppress(OSError):

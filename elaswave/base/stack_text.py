@@ -43,7 +43,7 @@ def section(title: str, stacks: str) -> str:
 
 
 def _from_script_on(main: str) -> str:
-    """Format the main thread's stack without the launcher's calls that have led to the script."""
+    """Format `main`, the dump of the main thread's stack, without the launcher's calls that have led to the script."""
     frames = [frame for frame in _FRAME.finditer(main) if frame["path"] != _WRITER]
     if not frames:
         return "Its stacks could not be read."

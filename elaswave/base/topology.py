@@ -42,7 +42,10 @@ def _is_reachable_from_other_machines(address: Mapping[str, object]) -> bool:
 
 
 def failure_domains(members: Sequence[ViewMember]) -> tuple[str, ...]:
-    """Return the failure domain of each member: its machine, or its agent if all members are on one machine."""
+    """Return for each member the id of what it fails together with: its machine, or its agent if all share a machine.
+
+    These failure domains decide which workers hold a shard's snapshots.
+    """
     has_several_machines = len(machines(members)) > 1
     return tuple([member.host_id[:MACHINE_DIGITS] if has_several_machines else member.node_id for member in members])
 
@@ -113,9 +116,10 @@ def is_loopback(host: str) -> bool:
 
 
 def covered_by_snapshots(leaving: Sequence[str], holders_by_shard: Iterable[Collection[str]]) -> list[str]:
-    """Return the workers of `leaving` that can leave together while every shard keeps one of its holders.
+    """Return those of the `leaving` workers that can leave together without taking any shard's last copy with them.
 
-    Workers are considered in the order of `leaving`.
+    `holders_by_shard` has the ids of the workers that hold each shard, or a snapshot of it. Workers are considered in
+    the order of `leaving`.
     """
     shards_by_worker: dict[str, list[set[str]]] = {}
     for remaining in map(set, holders_by_shard):

@@ -39,7 +39,7 @@ def module_of(kind: type) -> str:
 
 
 def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> FrameType:
-    """Return the first frame, from `frame` up through its callers, that does more than pass a call on."""
+    """Return the real caller's frame: go up the stack from `frame`, past the wrappers that `is_relay` finds."""
     while frame.f_back is not None and is_relay(frame):
         frame = frame.f_back
     return frame

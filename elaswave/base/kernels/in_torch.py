@@ -49,6 +49,7 @@ def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[
 
 
 def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
+    """Do the work of `add_all` with plain torch operations, for devices without Triton's kernels."""
     largest = list[torch.Tensor]()
     for tensor, old, target, exponent in zip(values, before, sums, exponents, strict=True):
         if tensor.ndim == 1:
@@ -74,6 +75,7 @@ def add_stacks(
 def _add_stacks(
     stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
 ) -> torch.Tensor:
+    """Do the work of `add_stacks` with plain torch operations, for devices without Triton's kernels."""
     largest = list[torch.Tensor]()
     for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True):
         magnitudes = [
@@ -98,6 +100,7 @@ def _fixed(values: torch.Tensor, shift: float) -> torch.Tensor:
 
 
 def to_float(sums: torch.Tensor, exponent: int = 0) -> torch.Tensor:
+    """Convert fixed-point sums of values that were multiplied by 2**exponent back to float32."""
     return (sums.double() * resolution(exponent)).float()
 
 
@@ -111,12 +114,16 @@ def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
 
 
 def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    """Do the work of `convert_all` with plain torch operations, for devices without Triton's kernels."""
     for tensor, target, exponent in zip(sums, out, exponents, strict=True):
         target.view(-1).copy_(to_float(tensor[: target.numel()], exponent))
 
 
 def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
-    """Compute weighted means as `loops.mean` does, which describes the pieces."""
+    """Add up several workers' elements and divide them by `weight`, as `loops.mean` does, but without the C library.
+
+    Each of the `pieces` has the addresses of its inputs and its output in host memory; `loops.mean` gives the format.
+    """
     divisor = torch.tensor(weight, dtype=torch.float32)
     for size, shift_bits, unit_bits, target, *sources in pieces:
         shift, unit = struct.unpack("2d", struct.pack("2q", shift_bits, unit_bits))
@@ -181,7 +188,7 @@ class Weighing:
 
 
 def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
-    """Return the sum of words times weights for each contiguous tensor, which is a part of a digest.
+    """Return each contiguous tensor's part of a digest: the sum of its 64-bit words, each times its position's weight.
 
     The sums are int64, and overflows wrap around.
     """
@@ -189,6 +196,7 @@ def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
 
 
 def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
+    """Do the work of `weigh` with plain torch operations, for devices without Triton's kernels."""
     sums = list[torch.Tensor]()
     for tensor, (first, size, position), blocks in zip(values, weighing.spans, weighing.blocks, strict=True):
         elements = tensor.detach().as_strided((tensor.numel(),), (1,)).view(weighing.dtype)[first : first + size]
@@ -197,7 +205,11 @@ def _weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
 
 
 def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
-    """Return the weighted sum of one flat tensor's words, whose first element is at position `start`."""
+    """Return one flat tensor's part of a digest: the sum of its 64-bit words, each times its position's weight.
+
+    The first element is at position `start`. A word's weight is the entry of `table` for its place within its block,
+    times the entry of `blocks` for that block.
+    """
     low = start % len(table)
     size = values.numel()
     whole = 8  # elements that fill words, whatever their dtype
@@ -209,9 +221,9 @@ def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: to
 
 
 def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
-    """Return the sum of squares of every chunk, as `loops.square_sums` does.
+    """Return the sum of squares of every chunk, for a gradient's norm; `starts` has each chunk's first element.
 
-    The result stays on the device, so that the host needn't wait.
+    The bits are those of `loops.square_sums`. The result stays on the device, so that the host needn't wait.
     """
     if values.dtype is torch.int64:
         values = to_float(values)
@@ -244,6 +256,7 @@ def _square_lanes(matrices: Tensors) -> torch.Tensor:
 
 
 def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
+    """Return `LANES` partial sums of squares for each row of one matrix, added in the same order as in C."""
     matrix = matrix.detach().reshape(len(matrix), -1)
     padded = torch.nn.functional.pad(matrix, (0, -matrix.shape[1] % LANES))
     squares = padded.view(len(matrix), -1, LANES).double().square()
@@ -285,7 +298,10 @@ def why_not(device: torch.device) -> str:
 
 
 def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
-    """Name a kernel whose bits differ from those of the torch operations; empty if none does."""
+    """Run `kernels` and the plain torch operations on test data, and name a kernel whose bits differ; empty if none.
+
+    Each inner function tries one kernel with the implementation that it is given, and returns the results to compare.
+    """
     random = torch.Generator().manual_seed(1)
     sizes = torch.logspace(-12, 1.5, TRIED, dtype=torch.float32)
     values = (torch.randn(TRIED, dtype=torch.float32, generator=random) * sizes).to(device)
@@ -296,6 +312,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     exponents = [-5, 0, 1, 3, 0]
 
     def added(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        """Try `add_fixed` on flat tensors and on columns of a matrix, and return all results for the comparison."""
         results = list[torch.Tensor]()
         for dtype, coarser in ((torch.int64, 0), (torch.int32, 30)):
             scales = [exponent - coarser for exponent in exponents]
@@ -313,6 +330,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         return results
 
     def stacked(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        """Try `add_stacks` with 64-bit and 32-bit sums, and return all results for the comparison."""
         results = list[torch.Tensor]()
         weights = torch.tensor([1.0, 0.3, 0.7], dtype=torch.float32).to(device)
         for kind, dtype, scales in ((torch.bfloat16, torch.int64, [-5, 0, 0]), (torch.float32, torch.int32, [-30] * 3)):
@@ -325,6 +343,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         return results
 
     def converted(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        """Try `to_float` on 64-bit and 32-bit sums, and return the results for the comparison."""
         out = [torch.zeros(len(tensor), dtype=torch.float32, device=device) for tensor in (table, blocks, table)]
         out[0] = out[0][:4000].view(40, 100)
         implementation.to_float([table, blocks], out[:2], exponents[:2])
@@ -332,6 +351,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         return out
 
     def weighed(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        """Try the digest kernel `weigh` on float32 and bfloat16, and return the results for the comparison."""
         spans = [(0, TRIED, 4099), (5, 1000, 4099)]
         of_spans = [blocks[: -(-(3 + size) // len(table))] for _, size, _ in spans]
         weighing = partial(Weighing, spans=spans, table=table, blocks=of_spans)

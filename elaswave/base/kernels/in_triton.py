@@ -35,7 +35,14 @@ def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
 
 
 def _run(kernel: Any, rows: Rows, counts: Sequence[int], *others: Any, **sizes: Any) -> None:
-    """Launch a kernel once for all tensors. Each tensor has one of the `rows`, and `counts` programs work on it."""
+    """Launch a Triton kernel once for many tensors.
+
+    Args:
+        rows: for each tensor the integers that the kernel needs of it, such as addresses and sizes.
+        counts: for each tensor the number of programs that work on it.
+        others: the kernel's further arguments; the first is a tensor, which tells the device.
+        sizes: the kernel's compile-time constants.
+    """
     device = others[0].device
     if sum(counts):
         table = torch.from_numpy(np.asarray(rows, np.int64))
@@ -55,6 +62,10 @@ def _bits(value: float) -> int:
 
 @triton.jit
 def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZE: tl.constexpr):
+    """Round up to `SIZE` values of one tensor to fixed point, add earlier sums, and track the largest magnitude.
+
+    This is the kernel of `add_fixed`, which builds the table `rows`. `owners` tells each program its tensor.
+    """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     number = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64)
     row = rows + 9 * owner
@@ -76,7 +87,10 @@ def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZ
 
 
 def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int], row: int = 0) -> torch.Tensor:
-    """Do the work of `in_torch.add_all` in one launch, and return the largest magnitudes."""
+    """Add tensors to fixed-point sums in one launch, and return each one's largest magnitude.
+
+    The arguments are those of `in_torch.add_all`.
+    """
     largest = torch.zeros(len(values), dtype=torch.int32, device=values[0].device)
     values = [tensor if tensor.stride(-1) == 1 else tensor.contiguous() for tensor in values]
     rows = [
@@ -94,6 +108,10 @@ def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequenc
 
 @triton.jit
 def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.constexpr, SIZE: tl.constexpr):
+    """Add up to `SIZE` columns of one matrix to fixed-point sums, each of its rows times one of the `weights`.
+
+    This is the kernel of `add_stacks`, which builds the table `rows`. `owners` tells each program its matrix.
+    """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
     row = rows + 8 * owner
@@ -118,7 +136,10 @@ def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.cons
 def add_stacks(
     stacks: Tensors, weights: torch.Tensor, before: Before, sums: Tensors, exponents: Sequence[int]
 ) -> torch.Tensor:
-    """Do the work of `in_torch.add_stacks` in one launch, and return the largest magnitudes."""
+    """Add each matrix's weighted rows to a fixed-point sum in one launch, and return each one's largest magnitude.
+
+    The arguments are those of `in_torch.add_stacks`.
+    """
     largest = torch.zeros(len(stacks), dtype=torch.int32, device=weights.device)
     rows = [
         (
@@ -134,6 +155,7 @@ def add_stacks(
 
 @triton.jit
 def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
+    """Convert up to `SIZE` fixed-point sums of one tensor to float32; the kernel of `to_float`, which builds `rows`."""
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     inside = at < tl.load(row)
@@ -143,6 +165,7 @@ def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
 
 
 def to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    """Convert many fixed-point sums to float32 in one launch, and write them to `out`; see `in_torch.convert_all`."""
     rows = [
         (target.numel(), tensor.data_ptr(), target.data_ptr(), _bits(resolution(exponent)))
         for tensor, target, exponent in zip(sums, out, exponents, strict=True)
@@ -162,6 +185,11 @@ def _weigh(
     BLOCK: tl.constexpr,
     SIZE: tl.constexpr,
 ):
+    """Add up to `SIZE` elements of one tensor, each times its position's weight, to the tensor's digest sum.
+
+    This is the kernel of `weigh`. `PER_WORD` elements form a 64-bit word, and `WIDENING` is the shift that makes a
+    bfloat16 a float32.
+    """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     row = rows + 4 * owner
     start = tl.load(row + 2)
@@ -181,7 +209,10 @@ _prepared = WeakKeyDictionary[Weighing, tuple[np.ndarray, tuple[int, ...]]]()
 
 
 def _prepare(weighing: Weighing) -> tuple[np.ndarray, tuple[int, ...]]:
-    """Return the cached table rows of a weighing, as for tensors at address 0, and each tensor's program count."""
+    """Return what a launch of the digest kernel needs for a weighing: its table, and each tensor's number of programs.
+
+    The result is cached for all steps, so the table has offsets, to which `weigh` adds the tensors' addresses.
+    """
     if weighing not in _prepared:
         rows = [
             (size, first * weighing.dtype.itemsize, position, blocks.data_ptr())
@@ -207,6 +238,10 @@ def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
 
 @triton.jit
 def _square_lanes(rows, owners, out, LANES: tl.constexpr, SIZE: tl.constexpr):
+    """Compute up to `SIZE` partial sums of squares of one matrix, `LANES` for each of its rows.
+
+    This is the kernel of `square_lanes`, which builds the table `rows`. `owners` tells each program its matrix.
+    """
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)  # among the matrix's lanes
     inside = at < tl.load(row) * LANES

@@ -141,9 +141,11 @@ def simulate(
     """Simulate a pipeline's step in C, and return the end in ticks and the operations in order of their start.
 
     This is the planner's `timetable.simulate`, given its arguments' attributes. The result is None without the C
-    library.
+    library. A leg is one member's part of one micro-batch's way through the layers.
 
-    `columns` of the legs: member, times, is_first, forward, backward. `caps`: per member, most legs waiting, and held.
+    Args:
+        columns: one sequence for each attribute of the legs: member, times, is_first, forward, backward.
+        caps: for each member, the most legs that may be waiting, and the most that may be held.
     """
     compiled = load(SCHEDULING)
     if compiled is None:

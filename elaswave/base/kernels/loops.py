@@ -101,7 +101,10 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
 
 @cache
 def scale_bits(exponent: int) -> tuple[int, int]:
-    """Return the bits of the float64 results of `in_torch.magic` and `in_torch.resolution`."""
+    """Return the two constants of a fixed-point scale as integers, as the pieces of `mean` hold them.
+
+    They are the bits of the float64 results of `in_torch.magic` and `in_torch.resolution`.
+    """
     return struct.unpack("2q", struct.pack("2d", in_torch.magic(exponent), in_torch.resolution(exponent)))
 
 
@@ -143,6 +146,7 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
 
 
 def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch.Tensor) -> int:
+    """Compute the digest sum of `weigh` in C, over the `num_bytes` of memory at the address `first`."""
     compiled = load(LOOPS)
     total = ctypes.c_uint64()
     assert compiled is not None
@@ -154,6 +158,7 @@ def _weigh_in_c(first: int, num_bytes: int, pieces: torch.Tensor, weights: torch
 
 
 def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
+    """Compute the digest sum of `weigh` with numpy, where the C library is missing; `values` are bytes."""
     total = 0
     for factor, low, first, last in pieces.tolist():
         if not (0 <= first <= last <= len(values) and 0 <= low <= weights.nbytes - (last - first)):
@@ -173,6 +178,7 @@ class WeighAll:
         self._placed = lru_cache(maxsize=1)(partial(_placed, pieces_by_tensor))  # weights stay where they are
 
     def __call__(self, tensors: Sequence[torch.Tensor], weights: torch.Tensor) -> int:
+        """Return the digest sum of all tensors together; `weights` has a factor for each word, as in `weigh`."""
         if load(LOOPS) is None:
             pairs = zip(tensors, map(torch.from_numpy, self._pieces_by_tensor), strict=True)
             return sum(weigh(tensor, pieces, weights) for tensor, pieces in pairs) & MASK
@@ -181,9 +187,10 @@ class WeighAll:
 
 
 def _placed(pieces_by_tensor: Sequence[np.ndarray], memory: Sequence[tuple[int, int]]) -> tuple[int, int, torch.Tensor]:
-    """Return the address and size of the memory that spans all tensors, and all pieces with offsets within it.
+    """Describe many tensors as one stretch of memory, so that a single call of C can compute their digest sum.
 
-    `memory` has the address and size of each tensor.
+    `memory` has the address and size of each tensor. Returns the stretch's address and size, and all pieces (see
+    `weigh`) with offsets within it.
     """
     first = min(address for address, _ in memory)
     end = max(address + num_bytes for address, num_bytes in memory)
