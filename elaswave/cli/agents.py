@@ -102,7 +102,14 @@ def run_to_end(
     brief: bool,
     has_steps: Callable[[], bool] = lambda: True,
 ) -> int:
-    """Start the agents, and wait for their end; returns the exit status. `brief` omits table and hints."""
+    """Start the job's agents, follow the run until they have ended, and return the exit status.
+
+    Args:
+        folder: the run folder.
+        faults: the file of a scenario of faults to inject, if any.
+        brief: omit the table of recoveries and the hints.
+        has_steps: tells whether a signal lets the job finish its step, for the message at a signal.
+    """
     observer = RunObserver(config, folder, faults)
     status = None
     agents = Agents(job, partial(StopDeadline, config.elasticity, folder, STOP_MARGIN_S), has_steps)
@@ -174,11 +181,13 @@ def torchrun_words(job: JobSpec, index: int) -> list[str]:
 
 
 def agent_command(job: JobSpec, index: int) -> list[str]:
+    """Return the command line of the agent with this index, within its emulated host if the job has such hosts."""
     command = [sys.executable, "-m", "elaswave.launch.bootstrap", *torchrun_words(job, index)]
     return command if job.hosts is None else job.hosts.command(index % job.hosts.router.hosts, command)
 
 
 def agent_environment(job: JobSpec) -> dict[str, str]:
+    """Return the environment of the job's agents: this process's, without what an outer job has set, plus the job's."""
     environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
     environment.pop("PET_STANDALONE", None)  # torchrun would drop the backend and the endpoint that it is given
     environment |= variables_on_one_machine()
@@ -199,7 +208,13 @@ class Agents:
         has_steps: Callable[[], bool] = lambda: True,
         server: "ForkServer | None" = None,
     ) -> None:
-        """Prepare to start agents. With a `server`, they are forked from it where that is possible."""
+        """Prepare to start the agents of a job.
+
+        Args:
+            begin_stop: is called at the first signal, and returns the deadline at which the agents are killed.
+            has_steps: tells whether a signal lets the job finish its step, for the message at a signal.
+            server: a process with the imports done, from which agents are forked where that is possible.
+        """
         self._job = job
         self._server = server if job.hosts is None else None
         self._mailbox = mailbox.Mailbox()  # of all agents
@@ -293,6 +308,7 @@ class RunObserver:
     """Follows the events of a live run: prints its progress, and injects faults from outside the job."""
 
     def __init__(self, config: Config, folder: Path, faults: str | None) -> None:
+        """Prepare to follow the run in `folder`; `faults` is the file of a scenario to inject, if any."""
         self._follower = Follower(folder)
         self._console = Console(self._follower, sys.stdout, config.training.steps) if config.run.progress else None
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
@@ -333,7 +349,11 @@ class RunObserver:
         return bool(self._unmet_faults)
 
     def finish(self, status: int | None, *, table: bool, trace: Mapping[str, float] | None = None) -> None:
-        """Record the exit status, undo lasting faults, and print the end of the progress and any unmet faults."""
+        """Record the exit status, undo lasting faults, and print the end of the progress and any unmet faults.
+
+        Unmet faults never came, or were never detected. `table`: also print the recoveries. `trace`: the results on a
+        trace of spot capacity, which are recorded with the status.
+        """
         if status is not None:
             self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None, trace=trace)
         if self._nemesis is not None:

@@ -19,6 +19,7 @@ class Parser(argparse.ArgumentParser):
     """The parser of one command; with `settings` it also accepts every setting of a config as `--section.key value`."""
 
     def __init__(self, command: str, about: str, more: str = "", *, settings: bool = False) -> None:
+        """Create the parser of `elaswave COMMAND`; its help has `about` above the options, and `more` below."""
         super().__init__(
             prog=f"elaswave {command}",
             description=textwrap.fill(about, WIDTH),
@@ -32,9 +33,11 @@ class Parser(argparse.ArgumentParser):
         self._words: list[str] = []
 
     def add_integer(self, name: str, letter: str, about: str, default: int | None = None) -> None:
+        """Add an option with a whole number; in the help, `letter` stands for the value and `about` explains it."""
         self.add_argument(name, type=int, default=default, metavar=letter, help=about)
 
     def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> Any:  # type: ignore[override]
+        """Parse as argparse does, and remember the words, so that `error` can suggest corrections."""
         self._words = list(args or ())
         return super().parse_known_args(args, namespace)
 
@@ -75,6 +78,7 @@ class Parser(argparse.ArgumentParser):
         return [match for match in matches if "." not in match[1] and match[1] not in NEVER_ABBREVIATED]
 
     def error(self, message: str) -> NoReturn:
+        """Exit with status 2 and a single line, which suggests the right spelling of unknown options."""
         corrections = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
         text = (
             f"{message}; did you mean {', '.join(corrections)}?"

@@ -65,6 +65,10 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _verdict_text(verdict: RuleVerdict, *, has_survivors: bool) -> str:
+    """Format the result of one rule as `ok`, `broken` with its violations, or `nothing to check`.
+
+    Without `has_survivors`, as after a crash of the job, the rule about survivors has nothing to check.
+    """
     promise = PROMISES[verdict.rule]
     if verdict.violations:
         return "\n    ".join([f"broken: the rule that {promise}", *verdict.violations])

@@ -52,6 +52,7 @@ def show_result(wounded: Path, unharmed: Path) -> int:
 
 
 def _show_replacement(history: History, recovery: MeasuredRecovery) -> None:
+    """Print in which step, and how long after the kill, a new process first committed for the killed rank."""
     rank = recovery.lost_ranks[0]
     since = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= recovery.epoch]
     commit = next((commit for commit in since if commit.worker_id not in recovery.lost_workers), None)

@@ -85,7 +85,7 @@ def judge(machine: Machine) -> tuple[Finding, ...]:
 
 
 def patch_findings() -> Iterator[Finding]:
-    """Yield a warning for each way in which an installed release doesn't fit a patch, or one OK finding.
+    """Yield a warning for each installed library that doesn't fit elaswave's patches of it, or one OK finding.
 
     Only a release that a patch was not tested with is imported; the sources of all releases are compared.
     """
@@ -106,6 +106,7 @@ def patch_findings() -> Iterator[Finding]:
 
 
 def _software(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about Python, torch, the torchrun plug-in, the compiled parts, and the accelerators."""
     version = ".".join(map(str, machine.python))
     tested = "" if PYTHON.include(machine.python) else f"{version}, not tested"
     check = _failure_if if machine.python < PYTHON.oldest else _warning_if
@@ -147,6 +148,7 @@ def _software(machine: Machine) -> Iterator[Finding]:
 
 
 def _accelerators(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about accelerators: mixed kinds, memory in use, Triton, and a GPU that torch doesn't find."""
     accelerators = machine.accelerators
     for kind, num_bytes in dict.fromkeys(accelerators):
         state = f"{accelerators.count((kind, num_bytes))} x {kind}" + (f", {size(num_bytes)} each" if num_bytes else "")
@@ -174,6 +176,7 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
 
 
 def _kernel(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about the kernel: the system calls that jobs use, huge pages, and clocks."""
     problem = "" if machine.has_pidfd else "pidfd_open fails"
     remedy = "nothing to do, but the ends of processes are polled; to avoid that, use Linux 5.3 and allow it in seccomp"
     yield _warning_if("pidfd", problem, remedy, "dead processes are detected at once")
@@ -194,6 +197,7 @@ def _kernel(machine: Machine) -> Iterator[Finding]:
 
 
 def _network(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about loopback, the host's name, routes, the endpoint's nodes, the secret and the port."""
     remedy = "ip link set lo up; allow 127.0.0.1 in the firewall"
     yield _failure_if("loopback", machine.loopback_problem, remedy, "127.0.0.1 answers")
     remedy = "with several hosts, add it to /etc/hosts, or use an address in --rdzv-endpoint"
@@ -217,6 +221,7 @@ def _network(machine: Machine) -> Iterator[Finding]:
 
 
 def _resources(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about limits, temporary and open files, and the space and locks of the run folders' disk."""
     yield from _limits(machine)
     remedy = "set TMPDIR to a writable folder: torchrun stores the workers' errors there"
     yield _failure_if("temporary files", machine.temporary_problem, remedy, "writable")
@@ -252,6 +257,7 @@ def _storage(machine: Machine) -> Iterator[Finding]:
 
 
 def _judge_storage(what: str, folder: str, abilities: Abilities) -> Finding:
+    """Return the finding, titled `what`, about whether a folder's storage can write, rename, link and delete."""
     if abilities.problem:
         return Finding(what, Level.FAILURE, f"{folder} can't be written: {abilities.problem}", "name another folder")
     operations = {
@@ -269,6 +275,7 @@ def _judge_storage(what: str, folder: str, abilities: Abilities) -> Finding:
 
 
 def _limits(machine: Machine) -> Iterator[Finding]:
+    """Yield the findings about the limits of processes, memory, /dev/shm, locked memory and CPU time."""
     limits = (
         ("processes", machine.process_limit, PROCESSES_MIN, PROCESSES_GOOD, "ulimit -u, or docker run --pids-limit"),
         ("memory", machine.memory_bytes, MEMORY_MIN, MEMORY_GOOD, "resources.limits.memory, or docker run --memory"),
@@ -300,6 +307,7 @@ def _limits(machine: Machine) -> Iterator[Finding]:
 
 
 def _burn_in(seconds: float) -> Iterator[Finding]:
+    """Test the cores and accelerators for silent data corruption for `seconds`, and yield a finding for each kind."""
     from elaswave.cli import burn_in  # needs torch
 
     for kind, results in burn_in.run_rounds(seconds).items():
@@ -331,7 +339,10 @@ def _script_words(args: argparse.Namespace) -> Sequence[str]:
 
 
 def _program_of(args: argparse.Namespace) -> str | None:
-    """Find SCRIPT as a shell with this environment activated would, unless it names a module or a Python file."""
+    """Return the path of SCRIPT if it is a program, such as a toolkit's command; None for a module or a Python file.
+
+    It is looked up as a shell with this environment activated would.
+    """
     if args.module or args.script.lower().endswith((".py", ".toml")):
         return None
     name = os.path.abspath(args.script) if os.path.isfile(args.script) else args.script

@@ -50,7 +50,11 @@ def run_trial(
 ) -> int:
     """Run all trials of a script, write and print the report, and return the exit status.
 
-    `workers` is None unless the user has chosen their number.
+    Args:
+        typed: the trial of the command as the user has typed it.
+        findings: the results of the machine's checks, which go into the report.
+        is_command: it is a toolkit's command, so the script that its workers run must be found first.
+        workers: None unless the user has chosen their number.
     """
     runs: dict[str, TrialRun] = {}
     rows: list[Row] = []
@@ -109,7 +113,10 @@ def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
 
 
 def _elastic_rows(trial: Trial, runs: dict[str, TrialRun], stock: Training | None) -> Iterator[Row]:
-    """Run the script under elaswave, then with fast numerics and with kills, and yield the rows for these runs."""
+    """Run the script under elaswave, then with fast numerics and with kills, and yield the table's rows for these runs.
+
+    Each run is added to `runs`. `stock` is what the run under torchrun has trained, if it can be compared.
+    """
     healthy = runs["elaswave"] = trial.under_elaswave()
     if healthy.problem:
         yield Row("runs", "", "no", describe_failure(healthy.problem, healthy.output), is_problem=True)

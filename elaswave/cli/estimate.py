@@ -161,6 +161,7 @@ def _about_waits(job: JobSize, cost: Cost) -> str:
 
 
 def _about_experts(job: JobSize) -> str:
+    """Compare in words the traffic of experts that are sharded like other weights with that of expert parallelism."""
     traffic = expert_traffic(job)
     return (
         f"If experts are sharded like all other weights, a worker receives {_gb(traffic.sharded)} GB for them in a "
@@ -170,6 +171,7 @@ def _about_experts(job: JobSize) -> str:
 
 
 def _cells(job: JobSize, cost: Cost, plain: Cost) -> tuple[str, ...]:
+    """Return the table's cells for one way to train; `plain` is the cost under DDP or FSDP2, for the step's ratio."""
     return (
         "yes" if fits(job, cost) else "no",
         *(_gb(size) if size else "-" for size in (cost.device_bytes, cost.host_bytes, cost.received_bytes)),

@@ -37,6 +37,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _export(arguments: argparse.Namespace) -> int:
+    """Find the checkpoint, write it in the format that the options ask for, and print what was written."""
     source = arguments.checkpoint
     target = Path(arguments.file)
     is_name = "/" not in source and not Path(source).exists()

@@ -68,12 +68,17 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _for_unedited_script(fault: Fault) -> Fault:
+    """Return a fault in the form that is injected from outside, or raise ConfigError if it has none.
+
+    The workers of an unedited script that keeps its own processes inject nothing into themselves.
+    """
     if (outside := fault.for_unedited_script()) is None:
         raise ConfigError("SCENARIO", fault.what, f"{NEEDS_ELASTIC_JOB}; use kill, stop, term, hog or fill")
     return outside
 
 
 def _scenario_of(arguments: argparse.Namespace) -> Scenario:
+    """Return the scenario that the arguments describe: one fault of a kind with its ranks, or else a file's faults."""
     keys = {key: value for key in Wrong.own_keys() if (value := getattr(arguments, key)) is not None}
     kind = arguments.scenario
     if arguments.ranks:
@@ -94,6 +99,10 @@ class Injection:
     """The injection of a scenario, whose step numbers are absolute, into a live job."""
 
     def __init__(self, folder: Path, follower: Follower, run_state: RunState, scenario: Scenario) -> None:
+        """Claim a name that is unique in the run, and send the workers the faults that they cause themselves.
+
+        The other faults are left to a `Nemesis`, which injects them, or times them, from outside during `run`.
+        """
         number = next(number for number in range(1, 10**6) if claim(folder, f"inject-{number}", 0))
         self._follower = follower
         self._name = f"inject-{number}"

@@ -119,6 +119,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
 
 
 def _check_files(arguments: argparse.Namespace) -> None:
+    """Raise ConfigError unless the config, the scenario and DeepSpeed's config are readable files of the right kind."""
     config = arguments.config
     if not os.path.isdir(config) and (remedy := REMEDY_BY_SUFFIX.get(Path(config).suffix.lower())):
         raise ConfigError("config", config, remedy.format(config))

@@ -114,6 +114,10 @@ class Machine:
 
 
 def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = ()) -> Machine:
+    """Collect the facts about this machine that `elaswave doctor` evaluates.
+
+    `folder` is the parent of run folders, `port` one to try listening on, and `seeds` are nodes to try to reach.
+    """
     checkpoint_folder = with_launcher_settings(Config(), os.environ).checkpoint.folder
     return Machine(
         **_torch_facts(),
@@ -162,6 +166,7 @@ def _torch_facts() -> dict[str, Any]:
 
 
 def _lock_file_in(folder: Path) -> None:
+    """Try `flock` on a temporary file in the folder, or its nearest existing parent. Raises OSError if that fails."""
     with tempfile.NamedTemporaryFile(prefix=".elaswave-", dir=nearest_existing(folder)) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
@@ -212,6 +217,7 @@ def _problem_of_seed(seed: Address) -> str:
 
 
 def _can_read_peer_memory() -> bool:
+    """Return whether one process may read another's memory here, as workers do, by trying it with two new ones."""
     pipe = subprocess.PIPE
     silent = subprocess.DEVNULL
     with subprocess.Popen(

@@ -96,6 +96,7 @@ def _ensure_utf8() -> None:
 
 
 def _dispatch(words: list[str]) -> int:
+    """Run the subcommand that the first word names, if this system supports it, and return the exit status."""
     if not words or words[0] in ("-h", "--help", "help"):
         print(usage())
         return 0 if words else EXIT_USAGE

@@ -61,7 +61,11 @@ def view_of(ranks: Iterable[int], per_node: int, epoch: int) -> View:
 
 
 def forecast(config: Config, footprint: Footprint, view: View, previous: View | None = None) -> Forecast:
-    """Plan for a view, and simulate a step of it; raises ConfigError if the job can't continue with these workers."""
+    """Plan the work of a view's workers and simulate a step, to predict its time and each worker's load and memory.
+
+    `footprint` has the model's sizes, and `previous` is the view before a failure. Raises ConfigError if the job can't
+    continue with these workers.
+    """
     profile = footprint.profile
     policy = POLICIES[config.planner.policy]
     config = policy.config(config)
@@ -112,11 +116,13 @@ def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: 
 
 
 def _layout(config: Config, profile: Profile, plan: Plan) -> Layout:
+    """Return how the optimizer state is cut into shards among the workers of a plan."""
     buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
     return cut(profile.unit_elements, len(plan.worker_ids), config.parallelism.zero_layout, buckets=buckets)
 
 
 def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tuple[str, ...]]:
+    """Return for each shard of the old plan the survivors that still have it, as its owner or as a snapshot."""
     with_owners = ring.with_owners(before.plan.worker_ids, before.holders)
     return [tuple(worker for worker in workers if worker in survivors) for workers in with_owners]
 
@@ -196,6 +202,10 @@ def _positive(key: str, value: int | None, default: int) -> int:
 
 
 def _workers_and_lost_ranks(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[int, frozenset[int]]:
+    """Check `--workers` and `--lose`, and return the number of workers and the ranks that fail.
+
+    By default there are two whole pipelines, or as many as the lost ranks need.
+    """
     stages = config.parallelism.stages
     pipelines = max(2, math.ceil((max(lose, default=0) + 1) / stages))
     count = _positive("--workers", workers, stages * pipelines)
@@ -208,6 +218,10 @@ def _workers_and_lost_ranks(config: Config, workers: int | None, lose: Sequence[
 
 
 def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[int]) -> list[RenderableType]:
+    """Return a plan as a table, with a row for each stage and a column for each pipeline, and the lines below it.
+
+    `workers` is their number before the failure; the `lost` ranks are shown as failed.
+    """
     plan = forecast.plan
     num_stages = len(forecast.plan.stages)
     replicas = math.ceil(workers / num_stages)
@@ -243,6 +257,7 @@ def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) ->
 
 
 def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Text:
+    """Return one cell for all workers of a large stage: the ranges of their micro-batches, busy shares and clocks."""
     if not members:
         return Text(f"none ({lost} failed)", style="red")
     busy = [round(100 * forecast.busy[member]) for member in members]

@@ -33,6 +33,10 @@ def runtime_bytes(config: Config, view: View) -> int:
 def memory_table(
     config: Config, footprint: Footprint, workers: Sequence[WorkerMemory], runtime: int
 ) -> list[RenderableType]:
+    """Return the table of estimated memory by purpose, for the largest worker and the whole job, with its notes.
+
+    `runtime` is the bytes that Python and torch take in all processes.
+    """
     parameters = sum(footprint.profile.unit_elements)
     largest = max(workers, key=sum)
     rows = {

@@ -27,6 +27,7 @@ DRIVER = Path("/dev/nvidia0")  # as in `device`, which imports torch
 
 
 def check_size(workers: int, spares: int | None, agents: int | None = None, hosts: int = 0) -> None:
+    """Raise ConfigError unless the numbers of workers, spares, agents and emulated hosts are possible together."""
     if workers < 1:
         raise ConfigError("--workers", workers, "give at least 1")
     if spares is not None and spares < 0:
@@ -56,6 +57,7 @@ def check_torch(command: Sequence[str]) -> None:
 
 
 def check_config(config: Config) -> None:
+    """Raise ConfigError for what would make every worker fail: missing data or packages, a wrong device or model."""
     check_paths(config)
     if config.data.tokenizer and not tokens.uses_model_tokenizer(config):
         check_file("data.tokenizer", config.data.tokenizer)
@@ -74,6 +76,10 @@ def data_sources(config: Config) -> list[tuple[str, str, str]]:
 
 
 def _check_source(config: Config, key: str, source: str, name: str) -> None:
+    """Raise ConfigError unless the path `name`, the value of the setting `key`, holds data that `source` can read.
+
+    Skipped files, and a file that is no text, only get a warning.
+    """
     path = path_or_bundled(name)
     if not path.exists():
         raise ConfigError(key, name, "no such file or folder")
@@ -97,6 +103,7 @@ def _check_source(config: Config, key: str, source: str, name: str) -> None:
 
 
 def check_device(config: Config) -> None:
+    """Raise ConfigError if the configured device is missing, or the collective backend can't be used with it."""
     kind = config.elasticity.collectives
     wanted = config.training.device
     on_cpu = wanted == "cpu" or (wanted == "auto" and not DRIVER.exists())
@@ -109,6 +116,7 @@ def check_device(config: Config) -> None:
 
 
 def check_model(config: Config) -> None:
+    """Raise ConfigError for an unknown model or optimizer, missing base weights, or more stages than layers."""
     for key, name, built_in in (
         ("model.name", config.model.name, MODELS),
         ("optimizer.name", config.optimizer.name, OPTIMIZERS),
@@ -123,6 +131,7 @@ def check_model(config: Config) -> None:
 
 
 def check_faults(path: str, config: Config, workers: int, agents: int, hosts: int) -> None:
+    """Raise ConfigError unless a job of this config and size can have all faults of the scenario at `path`."""
     limits = scenario.limits_of(config, Path(config.run.folder), workers, agents, hosts)
     scenario.check_limits(path, read_scenario(path, "--faults").fault, limits)
 

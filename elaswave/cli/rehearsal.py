@@ -68,6 +68,10 @@ def _try_out_in_child(config: Config, patience_s: float | None, say: Callable[[s
 
 
 def _child_main(config: Config, folder: str, answer: Connection) -> None:
+    """Try the config's data and classes in the child process, and send its ConfigError, or None, through `answer`.
+
+    `folder` is the user's working directory, from which their modules are imported.
+    """
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     bootstrap.die_with_parent(os.getppid())
     sys.path.insert(0, folder)  # as in workers, which are started with `python -m`

@@ -58,6 +58,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def show(report: RunReport, folder: Path) -> None:
+    """Print a run's report on the terminal: its tables, its state, the list of facts, and the paths of its files."""
     width = output_width()
     for table in _tables(report, width):
         print(table, end="\n\n")
@@ -74,6 +75,7 @@ def show(report: RunReport, folder: Path) -> None:
 
 
 def _tables(report: RunReport, width: int) -> Iterator[str]:
+    """Yield the report's tables as text: throughput and recoveries, or the restarts of a script that isn't elastic."""
     if (script := report.history.run.script) is not None:
         yield restart_table(script.restarts)
         return
@@ -151,6 +153,7 @@ def _warnings(report: RunReport) -> list[tuple[str, str]]:
 
 
 def _verdict(report: RunReport) -> tuple[str, str]:
+    """Return the last line of the facts: the reasons why the run counts as failed, or `good`."""
     shown = report.history.run.describe(report.status)  # is already shown as the state
     failures = [str(report.status) if failure == shown else failure for failure in report.failures]
     return "verdict", "; ".join(failures) or ("good so far" if report.status.is_ongoing else "good")

@@ -110,14 +110,16 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
 
 
 def _has_events_of_ranks(folder: Path) -> bool:
+    """Return whether any worker has joined the job in this run folder, as its event file shows."""
     names = os.listdir(folder / EVENTS_FOLDER) if patient_reads.exists(folder / EVENTS_FOLDER) else []
     return any(name.startswith("rank-") for name in names)
 
 
 def _has_steps(folder: Path) -> bool:
-    """Return whether a worker has joined a job, and no script is marked as keeping its own processes.
+    """Return whether the run is an elastic job, which a signal stops only after the current step.
 
-    The lack of such a mark alone says nothing: agents record marks a moment later.
+    That is so if a worker has joined, and the script is not marked as keeping its own processes. The lack of such a
+    mark alone says nothing: agents record marks a moment later.
     """
     return _has_events_of_ranks(folder) and not marks.any_keeps_processes(folder)
 
@@ -214,6 +216,7 @@ def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping
 
 
 def job_variables(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
+    """Return the environment variables that tell the agents the run folder, the spares and the file of faults."""
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.GRACE_VARIABLE: "0.05",  # a new job has no existing primary
@@ -238,6 +241,10 @@ class _Setting(argparse.Action):
 
 
 def _parser(argv: Sequence[str] = ()) -> Parser:
+    """Build the parser of `elaswave run`, with a hidden option for each setting.
+
+    Each dotted option in `argv` gets one too, so that a misspelled setting is reported as such.
+    """
     parser = Parser("run", "Run a training script on this machine; failed workers are replaced.", EPILOG)
     parser.add_integer("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
     parser.add_integer("--spares", "S", "number of hot standby processes (default 1)")

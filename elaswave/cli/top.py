@@ -34,6 +34,7 @@ def run(argv: Sequence[str]) -> int:
     out = Console()
 
     def display(height: int) -> Group:
+        """Return the screen for the run's present state, in at most `height` lines."""
         trainings = describe_trainings(folder)
         more = [Text(trainings)] if trainings else []
         height -= TRAININGS_LINES * len(more)

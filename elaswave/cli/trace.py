@@ -60,6 +60,7 @@ class WorkLedger:
         self._last_commits = {}
 
     def observe(self, event: RawEvent) -> None:
+        """Add a commit's seconds to the work on its step. If a rollback has repeated the step, earlier work is lost."""
         if event["kind"] == Kind.WENT_BACK:
             self.go_back()
         if event["kind"] != Kind.STEP_COMMITTED:
@@ -88,6 +89,7 @@ class Player:
     """
 
     def __init__(self, config: Config, workers: Sequence[int], replay: TraceReplay) -> None:
+        """Read the trace of spot capacity, and prepare to replay it; `workers` has the number on each machine."""
         trace = read_trace(Path(replay.file), "--faults")
         self._config = config
         self._workers = workers
@@ -118,7 +120,7 @@ class Player:
         self._change(agents)
 
     def status_of_run(self, status_of_agents: int) -> int:
-        """Return the exit status of a run that has no agent left.
+        """Return the exit status of a run that has no agent left: 0 if it has finished, or else the agents'.
 
         If the trace has taken all machines, the run counts as stopped by SIGTERM.
         """
@@ -174,11 +176,13 @@ class Player:
         return sum(self._workers[machine] for machine in self._period.machines)
 
     def _end_period(self) -> None:
+        """Record how long the period's workers were available, for the goodput, and restart the period's clock."""
         self._capacity.append((SYSTEM.monotonic() - self._began_s, self._num_workers))
         self._played_ticks += self._period.ticks
         self._began_s = SYSTEM.monotonic()
 
     def _next_period(self) -> None:
+        """Move on to the trace's next period, a stretch with the same machines, or note that the trace is over."""
         self._end_period()
         self._period = next(self._periods, Period(0, frozenset()))
         self.has_played_all = self.is_over = not self._period.ticks

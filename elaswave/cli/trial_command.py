@@ -65,6 +65,7 @@ def why_unusable(start: Start) -> str:
 
 
 def _row_of(name: str, start: Start) -> Row:
+    """Return the row of the doctor's table that says which script the command `name` starts, and how."""
     script = f"-m {start.words[1]}" if start.words[0] == "-m" else short_path(start.words[0])
     if start.workers is None:
         return Row("command", "", "", f"{name} starts {script} without torchrun; each worker runs that")
@@ -75,7 +76,10 @@ def _row_of(name: str, start: Start) -> Row:
 
 
 def _variables_for_site(trial: Trial, folder: Path) -> dict[str, str]:
-    """Copy `trial_site` into `folder` as sitecustomize, and return the variables that make the command load it."""
+    """Install the hook that stops a toolkit's command at its call of torchrun, and return the variables that load it.
+
+    The hook is `trial_site`, copied into `folder` as sitecustomize.
+    """
     shutil.copy(trial_site.__file__, folder / "sitecustomize.py")
     prefix = os.path.realpath(sys.prefix)
     plan = {"folder": str(folder), "prefix": prefix, "doctor": os.getpid(), "timeout_s": trial.timeout_s}
@@ -131,6 +135,7 @@ def _run_until_start(trial: Trial, folder: Path, environment: Mapping[str, str])
 
 
 def _is_python(program: str) -> bool:
+    """Return whether a program is a Python script: its file parses as Python, and has an import."""
     with contextlib.suppress(OSError, SyntaxError, ValueError):
         nodes = ast.walk(ast.parse(Path(program).read_bytes()))
         return any(isinstance(node, ast.Import | ast.ImportFrom) for node in nodes)  # a shell's words may parse, too
@@ -138,7 +143,10 @@ def _is_python(program: str) -> bool:
 
 
 def _as_changed(given: Mapping[str, str], found: Mapping[str, str], site: str) -> dict[str, str]:
-    """Return this process's variables, with the changes that the command has made to those it was given."""
+    """Return this process's variables, with the changes that a toolkit's command has made to its environment.
+
+    The command got `given`, and passed on `found`. `site`, the folder of the doctor's hook, is left out of PYTHONPATH.
+    """
     changed = {name: value for name, value in found.items() if given.get(name) != value}
     if "PYTHONPATH" in changed:
         changed["PYTHONPATH"] = os.pathsep.join(

@@ -79,6 +79,7 @@ def needs_second_stock_run(stock: Training, ours: Training) -> bool:
 
 
 def compared_rows(runs: Trainings) -> Iterator[Row]:
+    """Yield the table's rows that compare torchrun with elaswave: updates, learning rate, losses and evaluations."""
     if runs.has_unseeded_model:
         yield Row("first weights", "random", "random", NO_SEED, is_compared=False)
     yield _number_of_updates(runs.stock, runs.ours)
@@ -87,13 +88,17 @@ def compared_rows(runs: Trainings) -> Iterator[Row]:
 
 
 def _rows_of_values(runs: Trainings) -> Iterator[Row]:
+    """Yield the rows for the values that chance may change: the size of an update, losses and evaluations."""
     yield replace(_compared(runs, attrgetter("updates"), runs.excuse), what="size of an update")
     yield _gravest("logged losses", dict(_losses(runs)), NO_LOSS)
     yield _gravest("evaluation", dict(_evaluations(runs)), NO_EVALUATION)
 
 
 def _number_of_updates(stock: Training, ours: Training) -> Row:
-    """Compare the numbers of updates: as counted if a run has ended, or else as planned."""
+    """Compare the numbers of updates under torchrun (`stock`) and under elaswave (`ours`).
+
+    They are counted if a run has ended, or else taken from what the framework plans.
+    """
     what = "number of updates"
     counts = stock.final_updates, ours.final_updates
     if counts != (None, None):
@@ -107,10 +112,12 @@ def _number_of_updates(stock: Training, ours: Training) -> Row:
 
 
 def _exactly(what: str, stock: str, ours: str, remark: str) -> Row:
+    """Return a row for two values that must be equal: under torchrun (`stock`) and under elaswave (`ours`)."""
     return Row(what, stock, ours, f"{'agrees' if stock == ours else 'DIFFERS'}: {remark}", is_problem=stock != ours)
 
 
 def _losses(runs: Trainings) -> Iterator[tuple[str, Row]]:
+    """Yield the name of each logged loss, and a row that compares it between torchrun and elaswave."""
     excuse = runs.excuse or ("torchrun logs only the last batch of a step" if runs.stock.logs_samples else "")
     for name in runs.stock.losses:
         yield name, _compared_report(runs, partial(_loss_of, name), excuse)
@@ -129,6 +136,7 @@ def _evaluations(runs: Trainings) -> Iterator[tuple[str, Row]]:
 
 
 def _evaluation_of(name: str, step: int, training: Training) -> Series:
+    """Return the evaluated number `name` at one step as a series of one value; empty if the training lacks it."""
     series = training.evaluations.get(name, {})
     return {step: series[step]} if step in series else {}
 
@@ -147,13 +155,15 @@ def _gravest(what: str, rows: Mapping[str, Row], without_rows: str) -> Row:
 
 
 def _harmlessness(row: Row) -> tuple[bool, bool, bool]:
+    """Return a sort key that puts the gravest row first: problems, then uncompared rows, then rough agreement."""
     return not row.is_problem, row.is_compared, row.remark.startswith("agrees")
 
 
 def _compared_report(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
     """Compare a number that the script reports, and call it not comparable if chance may explain a difference.
 
-    A number that the script has chosen may be anything, such as a time or the share of rare hits.
+    A number that the script has chosen may be anything, such as a time or the share of rare hits. The arguments are as
+    for `_compared`.
     """
     stock = pick(runs.stock)
     row = _compared(runs, pick, excuse, has_steps=has_steps)
@@ -167,9 +177,14 @@ def _compared_report(runs: Trainings, pick: Pick, excuse: str, *, has_steps: boo
 
 
 def _compared(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = True) -> Row:
-    """Compare a series step by step or, if it differs and there is an `excuse`, by its mean.
+    """Compare a series between torchrun and elaswave: step by step or, if chance explains a difference, by its mean.
 
     Other samples and other dropout change each step, but change the mean of all steps far less than a wrong scale does.
+
+    Args:
+        pick: takes the series from a training.
+        excuse: why small differences are to be expected; empty if they are not.
+        has_steps: false for a single value, whose remark names no steps.
     """
     stock = pick(runs.stock)
     ours = pick(runs.ours)
@@ -189,8 +204,9 @@ def _compared(runs: Trainings, pick: Pick, excuse: str, *, has_steps: bool = Tru
 
 
 def _is_steady(runs: Trainings, pick: Pick) -> bool:
-    """Return whether other first weights hardly change a series' mean, both under torchrun and under elaswave.
+    """Return whether the mean of the series that `pick` selects is comparable although the model has no seed.
 
+    It is if a second run, with other first weights, hardly changes the mean, both under torchrun and under elaswave.
     One pair of runs would too often agree by chance.
     """
     for run, again in ((runs.stock, runs.stock_again), (runs.ours, runs.ours_again)):
@@ -232,6 +248,7 @@ def _is_close(expected: float, value: float, tolerance: float) -> bool:
 
 
 def _has_finite_counterparts(stock: Series, ours: Series) -> bool:
+    """Return whether two series have steps in common, and only finite values in those."""
     steps = _common_steps(stock, ours)
     return bool(steps) and all(math.isfinite(stock[step]) and math.isfinite(ours[step]) for step in steps)
 

@@ -80,7 +80,10 @@ class Trial:
 
     @contextlib.contextmanager
     def with_server(self) -> Iterator["Trial"]:
-        """Yield a trial whose agents, and so their workers, are forks of one process."""
+        """Yield a copy of the trial whose agents and workers are forks of one process that has done the imports.
+
+        That saves each run the time to import. Where forks are not possible, the trial itself is yielded.
+        """
         if os.environ.get(USES_FORK_SERVER) == "0" or not can_fork(self.words):
             yield self
             return
@@ -99,7 +102,10 @@ class Trial:
 
     @contextlib.contextmanager
     def sandbox(self, folder: Path) -> Iterator[dict[str, str]]:
-        """Create a run's folder, and yield the variables of a sandbox in which that is writable."""
+        """Create a run's folder, and yield the variables of a write sandbox, which keeps the user's files untouched.
+
+        The folder itself is really written. The sandbox begins with the files of `earlier_sandboxes`.
+        """
         folder.mkdir()
         with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox:
             for earlier in self.earlier_sandboxes:
@@ -131,6 +137,7 @@ class Trial:
         return self._run_job(self._plan("fast"), "--training.numerics=fast")
 
     def under_elaswave(self) -> TrialRun:
+        """Run the script under elaswave without faults, through the compared updates and on to its first checkpoint."""
         return self._run_job(replace(self._plan("elaswave"), seeks_checkpoint=True))
 
     def with_kill(self, kill: Kill) -> TrialRun:
@@ -170,6 +177,7 @@ class Trial:
             return self._run(plan, torchrun_words(job, 0), environment, self.server)
 
     def _own_variables(self) -> dict[str, str]:
+        """Return the variables that mark a trial run's processes for the cleanup, and keep its trackers offline."""
         variables = {OWNER_VARIABLE: str(self.folder), bootstrap.PARENT_PID: str(os.getpid())}
         # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
         return variables | OFFLINE_TRACKERS | variables_on_one_machine()
@@ -186,6 +194,7 @@ class Trial:
     def _run(
         self, plan: TrialPlan, command: Sequence[str], environment: Mapping[str, str], server: ForkServer | None
     ) -> TrialRun:
+        """Start torchrun with `command`, wait until the plan is done, kill all processes, and return the result."""
         folder = Path(plan.folder)
         log = folder / "output.log"
         launcher = _start(command, {**environment, PLAN_VARIABLE: json.dumps(asdict(plan))}, log, server)
@@ -236,6 +245,7 @@ class Trial:
 def _start(
     command: Sequence[str], environment: Mapping[str, str], log: Path, server: ForkServer | None
 ) -> subprocess.Popen[bytes]:
+    """Start the module and arguments in `command` with their output in `log`, as a fork of `server` if possible."""
     with log.open("w") as file, open(os.devnull) as nothing:
         output = file.fileno()
         if server is not None and (
@@ -247,9 +257,10 @@ def _start(
 
 
 def further_failure(history: History, output: str) -> str:
-    """Describe what a kill has led to, even if the job goes on: a rank is given up, or a worker that has trained fails.
+    """Describe a failure that has followed the trial's kill, even if the job goes on; empty if there is none.
 
-    A new worker may fail before it trains, as the next one then tries another way to join.
+    That is a rank that is given up, or an error of a worker that has trained. A new worker may fail before it trains,
+    as the next one then tries another way to join.
     """
     trained = {commit.worker_id for commit in history.commits}
     pids = {member.pid for member in history.members if member.worker_id in trained}
@@ -263,9 +274,10 @@ def _past_compared_updates(measurements: Sequence[Measurement]) -> set[int]:
 
 
 def lacks_updates(*, committed: int, measurements: Sequence[Measurement], has_framework: bool) -> bool:
-    """Tell whether the job's steps must end a run, as its optimizer isn't seen, or is made anew.
+    """Return whether a trial run should stop waiting for its `STEPS` updates, as the job has committed too many steps.
 
-    A framework's script may step its optimizer every n batches, while the job commits each batch.
+    That happens if the optimizer isn't seen, or is made anew. With a framework the limit is higher: its script may step
+    the optimizer every n batches, while the job commits each batch.
     """
     return not _past_compared_updates(measurements) and committed > STEPS * (ACCUMULATION_MAX if has_framework else 1)
 

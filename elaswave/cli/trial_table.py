@@ -42,6 +42,7 @@ def describe_failure(problem: str, output: str) -> str:
 
 
 def world_size_row(stock: Training, workers: int) -> Row:
+    """Return the row that says whether torchrun's processes have trained together; `stock` is their training."""
     if stock.world_size == workers:
         return Row("world size", str(workers), str(workers))
     why = f"torchrun's processes have trained apart, so nothing is compared; let the script ask for {workers} devices"
@@ -49,6 +50,7 @@ def world_size_row(stock: Training, workers: int) -> Row:
 
 
 def fast_row(stock: Training | None, fast: Training) -> Row:
+    """Return the row that compares the step time with fast numerics to that under torchrun (`stock`)."""
     what = "the same with fast numerics"
     if stock is None:
         return Row(what, "-", duration(fast.step_s))
@@ -63,6 +65,7 @@ def uncompared_rows(ours: Training) -> Iterator[Row]:
 
 
 def cost_rows(stock: Training | None, ours: Training, fast: Training | None) -> Iterator[Row]:
+    """Yield the rows for step time and peak memory: under torchrun (`stock`), elaswave (`ours`), and fast numerics."""
     memory = f"peak {ours.device} memory"
     fast_rows = [] if fast is None else [fast_row(stock, fast)]
     if stock is None:
@@ -76,15 +79,15 @@ def cost_rows(stock: Training | None, ours: Training, fast: Training | None) -> 
 
 
 def step_to_kill(committed: Sequence[int]) -> int:
-    """Choose the committed step that is as far into the trial as `KILLED_STEP` is into `STEPS`.
+    """Choose the step in which to kill a worker, among the `committed` steps of the run without faults.
 
-    That also holds if the job commits several steps for an update.
+    It lies at the share `KILLED_STEP / STEPS` of them, also if the job commits several steps for an update.
     """
     return committed[: max(KILLED_STEP, len(committed) * KILLED_STEP // STEPS)][-1]
 
 
 def early_kill(healthy: TrialRun, rank: int) -> Kill:
-    """Plan a kill within the compared updates."""
+    """Plan a kill of `rank` within the updates that the doctor compares; `healthy` is the run without faults."""
     steps = sorted({commit.step for commit in healthy.history.commits})
     last_step = steps[-1] if healthy.compared_step is None else max(healthy.compared_step, steps[1])
     step = step_to_kill([step for step in steps if step <= last_step])
@@ -92,7 +95,10 @@ def early_kill(healthy: TrialRun, rank: int) -> Kill:
 
 
 def checkpoint_to_follow(healthy: TrialRun) -> Milestone | None:
-    """Choose the newest checkpoint that leaves a new worker some steps, or else the first that any step follows."""
+    """Choose the script's checkpoint after which the main worker is to be killed; None if no step follows any.
+
+    It is the newest one of the run without faults that leaves a new worker some steps, or else the first.
+    """
     saved = [
         entry for entry in healthy.milestones if entry.what == Reached.CHECKPOINT and entry.step < healthy.last_step
     ]
@@ -110,6 +116,7 @@ def kill_of_main(healthy: TrialRun) -> Kill:
 
 
 def checkpoint_row(healthy: TrialRun) -> Row:
+    """Return the row that says whether the script has saved early enough for a kill after a checkpoint to be tried."""
     what = "kill after a checkpoint"
     if (checkpoint := checkpoint_to_follow(healthy)) is not None:
         return Row(
@@ -120,6 +127,7 @@ def checkpoint_row(healthy: TrialRun) -> Row:
 
 
 def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
+    """Return the row that says whether the killed main worker was replaced, and whether the result is unchanged."""
     what = "main worker replaced"
     when = f"after a kill in step {kill.step}"
     if problem := _problem_after(kill, healthy, killed):
@@ -177,11 +185,13 @@ def _last_commit(run: TrialRun) -> int:
 
 
 def _is_replaced(healthy: TrialRun, killed: TrialRun) -> bool:
+    """Return whether a replacement has trained in the run with the kill: more workers have committed than without."""
     first_workers = len({commit.worker_id for commit in healthy.history.commits})
     return len({commit.worker_id for commit in killed.history.commits}) > first_workers
 
 
 def conclusion(rows: Sequence[Row], logs: str) -> str:
+    """Return the doctor's last line: there are problems, with `logs` as the folder to look in, or none was found."""
     if any(row.is_problem for row in rows):
         return f"there are problems; the logs are in {logs}"
     left_open = ", ".join(row.what for row in rows if not row.is_compared)
@@ -206,6 +216,7 @@ def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Itera
 
 
 def _bits_row(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Row:
+    """Return the row that says whether the run with a kill is bitwise identical to the run without faults."""
     comparison = compare(healthy.history, killed.history)
     mismatch = comparison.first_mismatch_step
     if mismatch is None and comparison.digests_compared:

@@ -74,7 +74,10 @@ def training_of(
 def _of_compared_updates(
     measurements: Sequence[Measurement], observations: Sequence[Observation]
 ) -> tuple[list[Measurement], list[Observation]]:
-    """Leave out what a process has done on its way to a checkpoint, beyond the place where other runs stop."""
+    """Keep what each process has recorded up to the end of its update number `STEPS`, the last that is compared.
+
+    One run goes on to a checkpoint, beyond the place where the others stop.
+    """
     ends_s = defaultdict[int, float](lambda: math.inf)
     for entry in measurements:
         if entry.step == STEPS:
@@ -86,6 +89,7 @@ def _of_compared_updates(
 
 
 def _root_mean_square(entries: Sequence[Measurement]) -> float:
+    """Return the size of one step's update: the root mean square over the elements of all processes."""
     return math.sqrt(sum(entry.update_squares for entry in entries) / max(1, sum(entry.elements for entry in entries)))
 
 
@@ -116,6 +120,7 @@ def _without_repeats(losses: Sequence[Observation]) -> list[Observation]:
 
 
 def _plans(observations: Sequence[Observation]) -> dict[str, list[float]]:
+    """Return the distinct planned numbers of updates, and of batches in an epoch, that were observed, by subject."""
     plans = defaultdict[str, list[float]](list)
     for entry in observations:
         is_plan = entry.subject in (Subject.PLANNED_UPDATES, Subject.EPOCH_BATCHES)
@@ -125,6 +130,7 @@ def _plans(observations: Sequence[Observation]) -> dict[str, list[float]]:
 
 
 def _series_by_name(observations: Sequence[Observation]) -> dict[str, Series]:
+    """Group observations by name, and combine them into one value for each of the compared steps."""
     groups = defaultdict[tuple[str, int], list[Observation]](list)
     for entry in observations:
         groups[entry.name, entry.step or 0].append(entry)
