@@ -129,6 +129,7 @@ class Elasticity(Section):
 
     @model_validator(mode="after")
     def _check_timeouts(self) -> Self:
+        """Raise ConfigError if the timeouts are not in order, or the TLS settings are incomplete."""
         if self.heartbeat_s * 2 > self.suspicion_s:
             remedy = f"must be at most half of elasticity.suspicion_s = {self.suspicion_s}"
             raise ConfigError("elasticity.heartbeat_s", self.heartbeat_s, remedy)

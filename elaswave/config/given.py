@@ -41,6 +41,7 @@ loaded = LoadedSettings()
 
 
 def is_setting(key: str) -> bool:
+    """Return whether a dotted key, such as `training.steps`, names a setting of the config or something within one."""
     section, _, rest = key.partition(".")
     declared = Config.model_fields.get(section)
     return declared is not None and rest.partition(".")[0] in getattr(declared.annotation, "model_fields", ())

@@ -122,6 +122,7 @@ def check_paths(config: Config) -> None:
 
 
 def read_toml(path: Path, option: str) -> dict[str, Any]:
+    """Read a TOML file. Raises ConfigError, which names the `option` that has given the path, and any wrong line."""
     text = ""
     try:
         text = read_text(path_or_bundled(path))
@@ -195,6 +196,7 @@ def _parse_toml_value(word: str) -> Any:
 
 
 def _as_config_error(problem: ErrorDetails) -> ConfigError:
+    """Turn one of pydantic's validation errors into a ConfigError with the dotted key, its value and a remedy."""
     cause = problem.get("ctx", {}).get("error")
     if isinstance(cause, ConfigError):
         return cause
@@ -205,6 +207,7 @@ def _as_config_error(problem: ErrorDetails) -> ConfigError:
 
 
 def _explain_unknown(key: str, location: tuple[int | str, ...]) -> str:
+    """Return the remedy for an unknown key: a hint if it asks for other parallelism, or similar and known keys."""
     if location[0] == "parallelism":
         first_word = str(location[-1]).lower().partition("_")[0]
         for words, explanation in OTHER_PARALLELISMS.items():
@@ -215,6 +218,7 @@ def _explain_unknown(key: str, location: tuple[int | str, ...]) -> str:
 
 
 def _known_keys(location: tuple[int | str, ...]) -> str:
+    """List the valid keys of the section that has an unknown one; `location` is pydantic's path to that key."""
     section: Any = Config
     for part in location[:-1]:
         section = get_args(section)[0] if isinstance(part, int) else section.model_fields[part].annotation

@@ -20,6 +20,7 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _accept_any_case(cls, value: object, info: ValidationInfo) -> object:
+        """Lower the case of a value that is one of its setting's choices, so that `BF16` counts as `bf16`."""
         if isinstance(value, str) and cls._is_choice(info.field_name or "", value.lower()):
             return value.lower()
         return value

@@ -134,6 +134,7 @@ class Data(Section):
 
     @model_validator(mode="after")
     def _check_sources(self) -> Self:
+        """Raise ConfigError for an unknown source, a missing path, evaluations without samples, or unordered tasks."""
         sources = [("data", self.source, self.path)]
         sources += [(f"data.switches.{n}", switch.source, switch.path) for n, switch in enumerate(self.switches)]
         for key, source, path in sources:
@@ -269,6 +270,7 @@ class Optimizer(Section):
 
     @model_validator(mode="after")
     def _check_rates(self) -> Self:
+        """Keep the cosine's `min_lr` at most `lr`: lower its default, or raise ConfigError if the user has set it."""
         if self.schedule is Rates.COSINE and "min_lr" not in self.model_fields_set and self.min_lr > self.lr:
             self.__dict__["min_lr"] = self.lr / 10  # remains a default: not added to the fields that were set
         if self.schedule is Rates.COSINE and self.min_lr > self.lr:
