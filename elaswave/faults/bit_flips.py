@@ -50,6 +50,7 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
 
 
 def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
+    """Return the parts of this worker's memory that the fault may flip a bit in: its shard, snapshots or weights."""
     match fault.target:
         case Target.SHARD:
             return _shards(job)

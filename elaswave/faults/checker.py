@@ -48,6 +48,10 @@ def check(
 
 
 def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
+    """Yield the verdict of each rule on a run; that about leftover processes only if the run is `over`.
+
+    `reference` has the digest of each step of a run without faults.
+    """
     steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
     workers = _count(record.workers, "worker")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "coordinator")
@@ -101,6 +105,7 @@ def _ledger(record: RunRecord) -> Iterator[str]:
 
 
 def _missing_steps(record: RunRecord, steps: Sequence[int]) -> Iterator[str]:
+    """Yield a message for each gap in the committed `steps`, except before a checkpoint that the script has loaded."""
     finished = any(event.get("reason") == "finished" for event in record.all(Kind.LEFT))
     last = record.settings.training.steps if finished else max(steps, default=0)
     first = min(steps, default=last + 1) if record.settings.checkpoint.resume else 1
@@ -116,7 +121,10 @@ def _steps_after_loading(record: RunRecord) -> set[int]:
 
 
 def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: int) -> Iterator[str]:
-    """Yield a message for each loss, and for the gradients of layers, that a step's sums lack or contain repeatedly."""
+    """Yield a message for each micro-batch whose loss or gradients don't count exactly once in a step.
+
+    The `ballots` are the events in which the workers say what they contribute to that step.
+    """
     losses = Counter(micro_batch for ballot in ballots for micro_batch in ballot["losses"])
     gradients = Counter(
         (micro_batch, layer)
@@ -175,9 +183,6 @@ def _is_starting_again(record: RunRecord, recovery: Event) -> bool:
 
 def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
     """Yield a message for each step in which workers differ in digest or loss, or differ from the reference.
-
-    With exact numerics, every execution of a step has the same bits on every worker. Without a reference, steps that a
-    faulty worker may have corrupted are reported, too.
 
     With exact numerics, every execution of a step has the same bits on every worker. Without a reference, steps that a
     faulty worker may have corrupted are reported, too.
@@ -246,7 +251,10 @@ def _worker_ids(view: Event) -> set[str]:
 
 
 def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
-    """Yield a message for each view with commits (`lived`) that doesn't descend from the previous such view."""
+    """Yield a message wherever the job has split: a view with commits doesn't descend from the previous such view.
+
+    `lived` has the numbers of the views with commits, and `follows` maps each view to its predecessor.
+    """
     for earlier, later in pairwise(epoch for epoch in lived if epoch in follows):
         at = later
         while at > earlier:
@@ -275,6 +283,7 @@ def _deadlines(record: RunRecord) -> Iterator[str]:
     recovery_s = operation_s + elastic.wait_for_workers_s + elastic.start_timeout_s
 
     def limit_s(event: Event) -> float:
+        """Return how long a worker may be silent next to this event: shorter within a step than in a recovery."""
         computing = event["kind"] in (Kind.BALLOT, Kind.STEP_COMMITTED) or str(event.get("name")) in PARTS
         return operation_s if computing else recovery_s
 

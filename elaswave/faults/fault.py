@@ -194,7 +194,7 @@ class Fault(Section):
         yield from self._timing_refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
-        """Yield the keys of this fault that the given job cannot satisfy, each with the remedy."""
+        """Yield the keys of this fault that a job of this size can't satisfy, each with the remedy for the user."""
         yield from beyond("ranks", max(self.ranks, default=0) if not self.newcomer else None, job.workers, "workers")
         yield from beyond("holder", self.holder, job.workers, "workers")
         if self.random is not None and self.random > job.workers:
@@ -280,7 +280,7 @@ class Fault(Section):
         phase: str | None = None,
         **more: Unpack[HarmFields],
     ) -> None:
-        """Write the event that tells whom the fault hits, and where."""
+        """Write the event that tells whom the fault hits, and where; `name` is the fault's unique name in the run."""
         fields = {"what": self.what, "name": name, "target_rank": rank, "target_pid": pid, "more": self.extra_fields()}
         recorder.emit(event_fields.FaultInjected, step=step, phase=phase, **fields, **more)
 
@@ -304,6 +304,7 @@ class Fault(Section):
     # -- checks ------------------------------------------------------------------------------------------------
 
     def _victim_refusals(self) -> Iterator[Refusal]:
+        """Yield the key and the remedy for each mistake in how the fault chooses its victims."""
         given = [key for key in ("ranks", "stage", "node", "holder") if getattr(self, key) not in (None, ())]
         chosen = [*given, *(["random"] if self.random is not None else [])]
         if self.victim is not Victim.WORKER and not self.hits_agents:
@@ -317,6 +318,7 @@ class Fault(Section):
             yield given[1], f"the victims are chosen by {given[0]} already"
 
     def _point_refusals(self) -> Iterator[Refusal]:
+        """Yield the key and the remedy for each mistake in the fault's `phase`, `nth` and `micro_batch`."""
         if self.phase is None:
             if self.inside and self._defines("in_worker") and self.default_phase is None:
                 yield "phase", f"what = '{self.what}' happens inside a worker: name a phase"
@@ -337,6 +339,7 @@ class Fault(Section):
             yield "phase", "a new worker is in its first recovery: name a phase of one"
 
     def _timing_refusals(self) -> Iterator[Refusal]:
+        """Yield the key and the remedy for each mistake in when the fault happens, and how it repeats."""
         if self.after is not None and self.repeated:
             yield "after", "goes without every_steps and every_s"
         if self.every_s is not None and self.every_steps is not None:
@@ -355,10 +358,12 @@ class Fault(Section):
 
     @classmethod
     def __pydantic_init_subclass__(cls, **_: Any) -> None:
+        """Register a subclass that declares `what` in `KINDS`, so that scenarios can name it."""
         if "what" in cls.__annotations__:  # others are bases of several kinds
             KINDS[cls.model_fields["what"].default] = cls
 
     def __new__(cls, *_: Any, **values: Any) -> Self:
+        """Make `Fault(what=...)` create an object of the subclass with that name."""
         return super().__new__(KINDS.get(values.get("what", "kill"), cls) if cls is Fault else cls)  # type: ignore[arg-type]
 
     @model_validator(mode="wrap")

@@ -53,6 +53,7 @@ class Router:
         self._change("del", sides, one_way)
 
     def _change(self, how: str, sides: Sequence[Sequence[int]], one_way: bool) -> None:
+        """Add or delete the rules that drop packets between hosts of different sides; `how` is `add` or `del`."""
         pairs = [
             (sender, receiver)
             for number, side in enumerate(sides[:1] if one_way else sides)
@@ -85,6 +86,7 @@ class Hosts:
     """Hosts 0 to `count` - 1, and the `router` between them. They end with the `with` block, or with this process."""
 
     def __init__(self, count: int) -> None:
+        """Create a network namespace for each host and one for the router, and connect them."""
         if not 1 <= count <= HOSTS_MAX:
             raise LaunchError(f"{count} hosts: give 1 to {HOSTS_MAX}")
         self._namespaces: list[int] = []

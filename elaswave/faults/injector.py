@@ -37,6 +37,11 @@ class Injector:
     def __init__(
         self, scenario: Scenario | None, run_folder: Path, rank: Callable[[], int], recorder: Recorder, path: str = ""
     ) -> None:
+        """Sort the scenario's faults into those that this worker injects itself, and those it awaits from outside.
+
+        `rank` returns the worker's present rank. `path` is the scenario's file, if that is yet to be checked against
+        the engine.
+        """
         self._unchecked = (path, scenario.fault) if path and scenario else None
         self._backward_hooks: list[RemovableHandle] = []
         self._run_folder = run_folder
@@ -59,6 +64,7 @@ class Injector:
                 self._awaited.setdefault(fault.awaited_in_step, []).append((name, fault))
 
     def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
+        """Take on those of the named faults that a worker injects into itself, and that no outside timing decides."""
         self._faults += [(name, fault) for name, fault in faults if fault.inside and not fault.timed]
         self._select_for_step()
 
@@ -68,6 +74,10 @@ class Injector:
         self._lasting_in_step = [(name, fault) for name, fault in self._faults if fault.lasts_in(self._step)]
 
     def __call__(self, step: int, point: str, job: Member) -> None:
+        """Inject the faults that are due as this worker reaches `point`, a part of `step` or a phase of a recovery.
+
+        It also picks up newly ordered faults, and waits before the reduction for those from outside in this step.
+        """
         if self._unchecked is not None:
             self._check_engine(job)
         while self._backward_hooks:

@@ -163,6 +163,7 @@ class Slowdown(Fault):
 
     @classmethod
     def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
+        """Slow the worker's passes down by the largest factor of these faults; without any, end the slowdown."""
         factor = max((fault.factor for fault in faults), default=1.0)
         job.slow_down = None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds)
 
@@ -209,6 +210,7 @@ class Hog(Outage):
     """How many processes compute; one per core of the worker if not set."""
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
+        """Start busy processes on the cores of each victim, and return the function that kills them."""
         command = [sys.executable, "-m", "elaswave.launch.bootstrap", "timeit", f"-n{ENDLESS}", "pass"]
         environment = {**os.environ, PARENT_PID: str(os.getpid())}
         started = []
@@ -238,6 +240,8 @@ class Hold(Fault):
     """Seconds that the worker waits; a minute if not set. The wait ends early when somebody releases the worker."""
 
     def in_worker(self, worker: Worker) -> Harm:
+        """Return the harm that blocks the worker until somebody releases it, or `for_s` has passed."""
+
         def wait() -> None:
             deadline = Deadline(self.for_s or HOLD_S)
             while not worker.released() and not deadline.passed():
@@ -259,6 +263,7 @@ class Reset(Fault):
     """Rank at the other end of the connection; all ranks if not set."""
 
     def in_worker(self, worker: Worker) -> Harm:
+        """Return the harm that resets the worker's connection to the rank `peer`, or to all other members."""
         job = worker.job
 
         def reset() -> None:
@@ -318,6 +323,7 @@ class Cut(Outage):
     """Lose only what the first group sends to the others."""
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
+        """Cut the network between the `sides` at the virtual hosts' router, and return the function that heals it."""
         router = find_router(run_folder)
         if router is None:
             raise LaunchError("the hosts of this job share a network that cannot be cut; launch it with --hosts")
@@ -349,6 +355,7 @@ class Fill(Outage):
     has_victims: ClassVar[bool] = False
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
+        """Fill the run folder's disk with one large file, and return the function that deletes it."""
         path = run_folder / "ballast"
         with path.open("wb", buffering=0) as file, suppress(OSError):
             size = BLOCK_BYTES
@@ -360,6 +367,7 @@ class Fill(Outage):
         return lambda: path.unlink(missing_ok=True)
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
+        """Yield the usual refusals, and one if the disk has so much free space that others may need it."""
         yield from super().refusals_for(job)
         if job.free_bytes > FILL_MAX_BYTES:
             free, most = (size >> 20 for size in (job.free_bytes, FILL_MAX_BYTES))

@@ -30,6 +30,7 @@ def left_over(record: RunRecord) -> Iterator[str]:
 
 
 def _started_ticks(path: str) -> int | None:
+    """Return the start time of the process with this folder in /proc; None if it has ended."""
     fields = _read(f"{path}/stat").rpartition(b")")[2].split()
     return None if not fields or fields[0] in (b"Z", b"X") else int(fields[19])
 

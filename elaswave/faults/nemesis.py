@@ -132,6 +132,10 @@ class Nemesis:
     _is_for_unedited_script: bool = False
 
     def __post_init__(self) -> None:
+        """Schedule the faults that are injected or timed from outside, and create gate files for fixed steps.
+
+        An unedited script waits at such a gate until the fault has come, so that it can't run past the fault's step.
+        """
         for number, fault in enumerate(self.scenario.fault):
             name = f"{self.name}{number}"
             if fault.timed or not fault.inside:
@@ -197,6 +201,7 @@ class Nemesis:
             self._undo(active)
 
     def _undo(self, active: _ActiveFault) -> None:
+        """End a fault that lasts, such as a network cut, and record that as a `heal` event."""
         self._active.remove(active)
         active.undo()
         more = {"what": active.fault.what, **active.fault.extra_fields()}
@@ -206,7 +211,10 @@ class Nemesis:
         )
 
     def _undo_later(self, event: RawEvent, now: float) -> None:
-        """Remember to undo what a worker has done to itself and cannot undo, as it has stopped."""
+        """Schedule the end of a fault that a worker has done to itself and can't undo, if the event tells of one.
+
+        For example, a worker that has stopped itself needs SIGCONT from outside.
+        """
         if event.get("kind") != Kind.FAULT or not event.get("phase") or event["what"] not in KINDS:
             return
         kind = KINDS[event["what"]]
@@ -258,7 +266,11 @@ class Nemesis:
     def _targets(
         self, fault: Fault, ranks: tuple[int, ...]
     ) -> Iterator[tuple[int, Sequence[int | None], Sequence[Process]]]:
-        """Yield each target that a fault hits separately: the rank that claims it, all ranks hit, and its processes."""
+        """Yield each target that a fault hits separately: a worker, the agent of a node, or the whole job.
+
+        A target comes as the rank under which it is claimed, so that it is hit only once; all ranks that are hit; and
+        its processes.
+        """
         slots = self.run.rank_states
         if not fault.has_victims:
             yield -1, [None], []

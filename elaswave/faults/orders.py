@@ -55,7 +55,10 @@ def agree_on_victims(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple
 
 
 def release(run_folder: Path, name: int | str) -> None:
-    """Release the workers that a fault holds, or will hold; in the job's own scenario, its name is its position."""
+    """Let the workers go on that the `hold` fault of this name blocks, or will block.
+
+    In the job's own scenario, a fault's name is its position.
+    """
     _path_of(run_folder, f"{name}-go").touch()
 
 

@@ -43,7 +43,10 @@ class _ByWorker(Statement):
 
 
 def _bounded(hint: Any) -> Any:
-    """Return a type of `event_fields` with bounds added to its numbers, and adapted to JSON's lists."""
+    """Turn the type of an event's field into the stricter type that the checker validates it with.
+
+    Integers must be from 0 to below 2**63, floats must be finite, and tuples may be JSON's lists.
+    """
     origin = get_origin(hint)
     parts: Any = tuple(map(_bounded, get_args(hint)))
     if origin is tuple:
@@ -193,6 +196,7 @@ def read_record(folder: Path) -> RunRecord:
 
 
 def _settings(path: Path) -> Settings:
+    """Read the settings that the checker needs from a run's config.json; the defaults if the file is unreadable."""
     try:
         given = json.loads(path.read_text())
     except (OSError, ValueError, RecursionError):
@@ -204,6 +208,7 @@ def _settings(path: Path) -> Settings:
 
 
 def _events(path: Path) -> Iterator[Event]:
+    """Yield the events of one file, without truncated lines. Raises ConfigError for an event with invalid fields."""
     for number, line in enumerate(path.read_bytes().split(b"\n"), start=1):
         event = _parsed(line)
         if not isinstance(event, dict):

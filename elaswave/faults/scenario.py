@@ -93,6 +93,7 @@ def from_values(values: Mapping[str, Any], source: str) -> Scenario:
 
 
 def _unknown(key: str) -> str:
+    """Return the remedy for an unknown key of a fault: the kinds that have it, or else similar and known keys."""
     owners = [name for name, kind in KINDS.items() if key in kind.own_keys()]
     if owners:
         return "goes with what = " + " or ".join(f"'{name}'" for name in owners)
@@ -126,6 +127,7 @@ def check_engine(path: str, faults: Sequence[Fault], model_name: str) -> None:
 
 
 def _refuse(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iterator[Refusal]]) -> None:
+    """Raise ConfigError for the first refusal, a key with its remedy, of any fault in the scenario file `path`."""
     for number, (fault, refusals) in enumerate(zip(faults, refusals_by_fault, strict=True)):
         for key, remedy in refusals:
             raise ConfigError(f"{path}: fault.{number}.{key}", getattr(fault, key), remedy)

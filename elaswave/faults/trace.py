@@ -118,7 +118,10 @@ def best_fixed_size(
 def _fixed_size(
     capacity: Sequence[tuple[float, int]], size: int, checkpoint_s: float, restart_s: float, has_notice: bool
 ) -> FixedSizeJob:
-    """Work out what a job gets done that trains only while `size` machines are there, and restarts each time."""
+    """Work out what a job gets done that trains only while `size` machines are there, and restarts each time.
+
+    This is the baseline for an elastic job on the same trace. `best_fixed_size` describes the arguments.
+    """
     trained_s = 0.0
     lost_s = 0.0
     restarts = 0

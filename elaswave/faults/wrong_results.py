@@ -52,6 +52,8 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
 
 
 def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None]) -> None:
+    """Override torch's kernels for matrix products on this type of device, so that `spoil` corrupts each result."""
+
     def product(name: str, *arguments: Any, **options: Any) -> torch.Tensor:
         result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))  # another kernel
         spoil(result)
