@@ -48,6 +48,7 @@ class JsonlSink:
     def __init__(
         self, run_folder: str | Path | None = None, *, worker_id: str | None = None, node_id: str | None = None
     ) -> None:
+        """Prepare the event file of a worker or of a node: with a `run_folder`, give exactly one of the two ids."""
         if run_folder is not None and (worker_id is None) == (node_id is None):
             raise ValueError("pass either worker_id or node_id")
         self._folder = None if run_folder is None else Path(run_folder) / EVENTS_FOLDER
@@ -76,6 +77,10 @@ class JsonlSink:
         background.write((self, "open"), switch)
 
     def emit(self, event: RawEvent) -> None:
+        """Queue an event as a line of JSON, and have the background thread write it.
+
+        The caller waits briefly for the write, except for spans; for an injected fault it waits longer.
+        """
         try:
             line = _encode(event).encode() + b"\n"
         except Exception as error:  # an error in telemetry must not end the training
@@ -95,6 +100,8 @@ class JsonlSink:
             background.flush()
 
     def close(self) -> None:
+        """Write the waiting events, and close the file. What can't be written counts as `dropped`."""
+
         def finish() -> None:
             self._write_waiting()
             self.dropped += len(self._waiting)
@@ -107,6 +114,7 @@ class JsonlSink:
             background.flush()
 
     def _write_waiting(self) -> None:
+        """Append the queued lines to the file, in the background thread. After an error, the next call retries them."""
         try:
             while self._folder is not None and (self._unwritten or self._waiting):
                 if not self._has_final_name:

@@ -50,6 +50,7 @@ class _WorkerFile:
             return b""
 
     def _last_line_end(self) -> int:
+        """Return the offset behind the file's last complete line, as the worker may be writing the next one."""
         least = max(0, self.status.st_size - CHANGE_BYTES_MAX)
         for stop in range(self.status.st_size, least, -BLOCK_BYTES):
             start = max(least, stop - BLOCK_BYTES)
@@ -90,7 +91,7 @@ class _WorkerFile:
         return max(0, low - BLOCK_BYTES)
 
     def take_change(self, view: Event) -> None:
-        """Take the events from shortly before a view until the worker has committed steps in that view."""
+        """Add to `events` those around a change of members: from shortly before `view` to the first commits in it."""
         start = self.offset_at(time_of(view))
         epoch = as_integer(view.get("epoch")) or 0
         num_commits = 0
@@ -103,13 +104,14 @@ class _WorkerFile:
         self.bytes_taken += position - start
 
     def take_first_commit(self, offset: int) -> None:
+        """Add to `events` the first completed step behind a byte offset, as a sample for the curves."""
         for position, line in self.lines_from(offset, CHANGE_BYTES_MAX):
             if b'"step_committed"' in line or b'"script_step"' in line:
                 self.take(position, len(line) + 2)
                 return
 
     def take_last(self, kind: Kind, bytes_max: int) -> None:
-        """Take the last event of a kind, if it lies within about `bytes_max` of the file's end."""
+        """Add to `events` the last event of a kind, if it lies within about `bytes_max` of the file's end."""
         for stop in range(self.size, max(0, self.size - bytes_max), -CHANGE_BYTES_MAX):
             start = max(0, stop - CHANGE_BYTES_MAX - BLOCK_BYTES)
             data = self._read(start, stop)
@@ -120,9 +122,10 @@ class _WorkerFile:
 
 
 def skim(follower: Follower) -> list[Event]:
-    """Return a sample of the events so far, in order of time. The follower must be new, and goes on with later ones.
+    """Return the events that a display needs of a run so far, in order of time; of a long run only a sample.
 
-    It has all events of nodes; and of workers the first and the last, those around changes, and steps in between.
+    The sample has all events of nodes; and of workers the first and the last, those around changes of members, and some
+    steps in between. The follower must be new, and goes on with later events.
     """
     files = _files_of_workers(follower)
     total_bytes = sum(file.size for file in files)

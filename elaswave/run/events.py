@@ -127,6 +127,7 @@ class Recorder:
         self._deferred.append(record)
 
     def flush_deferred(self) -> None:
+        """Record the events that `defer` has postponed, in their order."""
         while self._deferred:
             self._deferred.pop(0)()
 

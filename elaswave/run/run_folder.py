@@ -115,7 +115,10 @@ def create(
 
 
 def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
-    """Make a new job's folder; returns the start time in its name, some seconds later if other jobs have the first."""
+    """Create a new job's run folder, and return the start time in its name, as text.
+
+    That is `wall_s`, or some seconds later if other jobs have that name. `folder_of` gives the folder for a start time.
+    """
     wall_s = _not_before_earlier_runs(wall_s, folder_of(utc_stamp(wall_s)))
     for later_s in range(60):
         started = utc_stamp(wall_s + later_s)
@@ -143,7 +146,10 @@ def _not_before_earlier_runs(wall_s: float, folder: Path) -> float:
 
 
 def ensure(folder: Path, node_index: int) -> Path:
-    """Create the run folder of a job that torchrun started, unless another node has."""
+    """Create the run folder of a job that torchrun started, unless another node has, and return it.
+
+    The first node, and any that finds the folder empty, points `latest` at it.
+    """
     try:
         patient_reads.wait_out(partial(folder.mkdir, parents=True, exist_ok=True))  # a node may join its job again
         is_new = not patient_reads.wait_out(partial(os.listdir, folder))
@@ -248,6 +254,7 @@ def describe_trainings(folder: Path) -> str:
 
 
 def read_config(folder: Path) -> Mapping[str, Any]:
+    """Return the settings that a run has stored in its folder; empty if they are missing or damaged."""
     try:
         values = json.loads((folder / CONFIG_FILE).read_text(), parse_int=bounded_integer)
     except (OSError, ValueError, RecursionError):
@@ -261,15 +268,16 @@ def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
 
 
 def fix_places(folder: Path | None) -> None:
-    """Mark in the run folder that a standby must wait for its rank.
+    """Mark in the run folder that a standby must wait until it has its rank before it sets up a sharded model.
 
-    The job's scripts may remember their places in a model-parallel group.
+    The job's scripts may remember their places in a model-parallel group, so a provisional rank won't do.
     """
     if folder is not None:
         patient_reads.wait_out((folder / FIXED_PLACES_FILE).touch)
 
 
 def has_fixed_places(folder: Path | None) -> bool:
+    """Return whether a standby must wait for its rank before it sets up a sharded model; see `fix_places`."""
     return folder is not None and patient_reads.wait_out(partial(patient_reads.exists, folder / FIXED_PLACES_FILE))
 
 
@@ -282,12 +290,16 @@ def has_begun(folder: Path | None) -> bool:
 
 
 def end_probation(folder: Path | None) -> None:
-    """Remove the `probation` file, so that a job that fails later doesn't fall back."""
+    """Remove the `probation` file, so that a later failure doesn't make the job fall back.
+
+    While that file exists, an unedited script that fails may be started again without elasticity.
+    """
     if folder is not None:
         with contextlib.suppress(OSError):
             (of_first_training(folder) / PROBATION_FILE).unlink()
 
 
 def mark_begun(folder: Path | None) -> None:
+    """Mark in the run folder that the job has committed a step, so that it never silently starts over."""
     if folder is not None:
         (folder / BEGAN_FILE).touch()

@@ -42,6 +42,7 @@ def micro_batches_text(shares: Sequence[Share]) -> str:
 
 
 def _counts_text(counts: Sequence[int | None]) -> str:
+    """Format the numbers of micro-batches of a stage's workers: `8+8`, or `7-8 each` for many; `?` if unknown."""
     # one worker records the batches of its whole model-parallel group, and a 0 would make the others look idle
     counts = [count for count in counts if count != 0] or counts
     if len(counts) <= COUNTS_SHOWN_MAX:

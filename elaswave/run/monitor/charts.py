@@ -43,7 +43,10 @@ class Bar:
 def _row(
     name: str, boxes: Iterable[Box], x: Axis, top: float, height: float, *, note: str = "", lost: float | None = None
 ) -> Markup:
-    """Draw a row of boxes beside a name, with `note` behind them, and a cross where a worker was `lost`."""
+    """Draw one row of a chart: its name, its boxes on the axis `x`, and `note` behind them.
+
+    `lost` is the place on the axis at which a cross marks a worker's failure.
+    """
     middle = top + height / 2
     end = 0.0
     pieces = [el("text", name, x=x.start - 10, y=middle + 4, class_="tick end")] if name else []
@@ -83,6 +86,7 @@ def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
 
 
 def phase_boxes(phases_s: Mapping[str, float]) -> list[Box]:
+    """Return the boxes of a recovery's bar: one for each phase that took time, laid end to end."""
     boxes = []
     start_s = 0.0
     for name, seconds in phases_s.items():
@@ -93,6 +97,7 @@ def phase_boxes(phases_s: Mapping[str, float]) -> list[Box]:
 
 
 def bar_chart(bars: Sequence[Bar], label: Callable[[float], str], names_width: float = 150.0) -> Markup:
+    """Draw horizontal bars over one axis; `label` formats its ticks, and `names_width` is the room for their names."""
     row = 34.0
     top = 8.0
     bottom = 34.0
@@ -229,6 +234,7 @@ def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bot
 
 
 def _recovery_band(x: Axis, recovery: MeasuredRecovery, start_t: float, top: float, bottom: float) -> Markup:
+    """Draw a band over a time chart from a failure to the next commit; `start_t` is the wall time of the axis's 0."""
     if recovery.fault_t is None:
         return Markup("")
     x0 = x(recovery.fault_t - start_t)
@@ -238,6 +244,7 @@ def _recovery_band(x: Axis, recovery: MeasuredRecovery, start_t: float, top: flo
 
 
 def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
+    """Label the changes of membership above a time chart with their view numbers, where there is room."""
     pieces = []
     last = -100.0
     for view in report.history.views:

@@ -97,6 +97,7 @@ def _unequal_lengths(common: Sequence[int], last_steps: tuple[int, int]) -> str:
 
 
 def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:
+    """Return the settings that decide a run's bits and differ between two stored configs; none if one is unknown."""
     if not a or not b:
         return ()
     left = settings_in(a)

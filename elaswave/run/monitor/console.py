@@ -52,6 +52,7 @@ class PlainProgress:
         self._is_broken = False
 
     def emit(self, event: RawEvent) -> None:
+        """Print an event's line of progress, if it has one and this worker is the one to print it for the whole job."""
         if self._is_broken:
             return
         try:
@@ -120,6 +121,7 @@ class Console:
         return Terminal(file=self._out).width if self._out.isatty() else output_width()
 
     def _show_event(self, event: RawEvent) -> None:
+        """Update the run's state with an event, and print its line and those of the recoveries that it completes."""
         line = self.run.observe(event)
         is_in_display = self._live is not None and event.get("kind") == Kind.STEP_COMMITTED
         if line is not None and line.tone is not Tone.DETAIL and not is_in_display:
@@ -135,6 +137,7 @@ class Console:
         self._out.flush()
 
     def _display(self) -> Group:
+        """Return the live display at the bottom of the terminal: progress, workers, and the last recovery."""
         run = self.run
         if run.epoch == 0:
             return Group(Text(run.describe(RunStatus.STARTING), style="dim"))
@@ -149,6 +152,7 @@ class Console:
 
 
 def headline(run: RunState, bar_width: int, *, is_ongoing: bool = True) -> Table:
+    """Return the line of progress: step, bar, loss, rate, and the time left if the run `is_ongoing`."""
     row = Table.grid(padding=(0, GAP))
     row.add_row(
         Text(run.step_text(), style="bold"),

@@ -101,9 +101,10 @@ class _Chunk(NamedTuple):
 
 
 def fold(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], FoldedSteps]:
-    """Read a run's files, and return the events to keep, in order of time, and all other steps in folded form.
+    """Read a long run's event files for its report, and reduce each ordinary step to a few numbers to save memory.
 
-    `micro_batches` is the number in a usual step. Raises Irregular.
+    Returns the events to keep, in order of time, and those folded steps. `micro_batches` is the number in a usual step.
+    Raises Irregular.
     """
     try:
         reader = _Reader(paths, micro_batches)
@@ -116,6 +117,7 @@ def fold(paths: Sequence[Path], micro_batches: int) -> tuple[list[Event], Folded
 
 
 def _chunks_of(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield a file in chunks of complete lines, each with its offset."""
     with path.open("rb") as file:
         while data := file.read(CHUNK_BYTES):
             if end := data.rfind(b"\n") + 1:
@@ -141,6 +143,7 @@ def _hash_of(micro_batches: tuple[int, ...]) -> int:
 
 
 def _first_step(path: Path) -> int | None:
+    """Return the number of the first step that an event file has a commit of, or None if it has none."""
     for _, data in _chunks_of(path):
         if commits := _parse([line for line in data.split(b"\n") if _COMMIT in line][:3]):
             return int(commits[0]["step"])
@@ -151,6 +154,7 @@ class _Reader:
     """Collects the commits of all files in one row for each step, and finds the steps that keep their events."""
 
     def __init__(self, paths: Sequence[Path], micro_batches: int) -> None:
+        """Allocate a row for each step that the files could hold; `micro_batches` is the number in a usual step."""
         sizes = [path.stat().st_size for path in paths]
         self._micro_batches = micro_batches
         self._first_step = min(step for step in map(_first_step, paths) if step is not None)
@@ -164,10 +168,15 @@ class _Reader:
         self._energy_nominal_j = 0.0
 
     def _is_sampled(self, step: Any) -> Any:
+        """Return whether a step, or each of an array of steps, is in the regular sample that keeps its events."""
         return step % self._stride < 2
 
     def add_chunk(self, path: Path, offset: int, data: bytes) -> None:
-        """Add a chunk's commits to the rows, and keep its other events; of commits and spans, only sampled steps'."""
+        """Enter the commits in some lines of an event file into the table of steps, and keep the other events.
+
+        Commits and spans are kept as events only for sampled steps. The chunk's place is noted, so that it can be read
+        again.
+        """
         lines = data.split(b"\n")
         commits = _parse([line for line in lines if _COMMIT in line])
         others = [line for line in lines if _BALLOT not in line and _COMMIT not in line]
@@ -217,6 +226,7 @@ class _Reader:
         self._num_rows = max(self._num_rows, int(index.max()) + 1)
 
     def finish(self) -> tuple[list[Event], FoldedSteps]:
+        """Read the unusual steps again in full, and return all kept events and the summary of the other steps."""
         rows = self._rows[: self._num_rows]
         is_sampled = self._is_sampled(np.arange(self._first_step, self._first_step + len(rows)))
         is_wanted = self._find_wanted(rows)

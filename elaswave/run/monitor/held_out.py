@@ -45,6 +45,7 @@ def held_out_summary(series: Sequence[HeldOut]) -> str:
 
 
 def _badness(result: HeldOut) -> float:
+    """Return a sort key that puts the best evaluation first: by accuracy if there is one, or else by loss."""
     if result.accuracy is not None:
         return -result.accuracy
     return float("inf") if result.loss is None else result.loss

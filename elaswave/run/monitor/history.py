@@ -297,6 +297,7 @@ def _end_of(
 
 
 def _recovered(event: RawEvent) -> Recovered:
+    """Read a recovery's event, also if its plan is a mapping. A negative stage becomes None."""
     plan = event.get("plan")
     stage = as_integer(event.get("stage"))
     reason = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
@@ -320,6 +321,7 @@ def _fault(event: RawEvent) -> RecordedFault:
 
 
 def _note(event: RawEvent) -> Note:
+    """Turn the event of an error, a wait, a checkpoint or the like into a one-line note for the report."""
     t = float(event["t"])
     kind = event["kind"]
     rank = as_integer(event.get("rank"))

@@ -67,6 +67,7 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
 
 
 def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
+    """Return the key figures at the top of the live page, such as step, loss, rate and goodput, as far as known."""
     of_loop = f"loop {run.loop} ends at" if run.loop > 1 else "of"
     step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
     rate, _, unit = run.pace.rate_text().partition(" ")
@@ -85,6 +86,7 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
 
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
+    """Draw a box for each rank, coloured by what its worker does; each pipeline stage begins a new row."""
     slots = sorted(run.rank_states.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
     if not slots:
         return markup.empty("no worker has joined yet")
@@ -107,6 +109,7 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
 
 
 def _cell(run: LiveRun, slot: RankState, state: str, x: float, y: float) -> Markup:
+    """Draw one rank's box at (`x`, `y`), with details in its tooltip; `state` is a result of `activity_of`."""
     kind = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
     summary = f"rank {slot.rank}: {run.describe_activity(slot, state)}; step {slot.step}, {duration(slot.step_s)}"
     summary += f"; layers {ranges_text(slot.layers) or 'all'}; pid {slot.pid}"
@@ -116,6 +119,7 @@ def _cell(run: LiveRun, slot: RankState, state: str, x: float, y: float) -> Mark
 
 
 def curve(points: Sequence[tuple[float, float]], recoveries: Sequence[MeasuredRecovery], *, from_zero: bool) -> Markup:
+    """Draw a line chart of (step, value) points, with failures marked; with `from_zero`, its y axis begins at 0."""
     if len(points) < 2:
         return markup.empty("not enough steps yet")
     values = [value for _, value in points]

@@ -50,7 +50,7 @@ class LiveRun(RunState):
             self.measure(event)
 
     def measure(self, event: RawEvent) -> list[MeasuredRecovery]:
-        """Note an event, and return the recoveries that it completes. Call it after `observe`."""
+        """Keep an event for timing recoveries, and return the recoveries that it completes. Call it after `observe`."""
         kind = event.get("kind")
         epoch = event.get("epoch")
         worker_id = str(event.get("worker_id"))

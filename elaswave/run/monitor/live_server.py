@@ -32,6 +32,7 @@ class RunPages:
         self._open(run_folder.resolve())
 
     def _open(self, run_folder: Path) -> None:
+        """Begin to follow this run folder from its start, and forget all that was read before."""
         self.name = run_folder.name
         self._follower = Follower(run_folder)
         self._run = LiveRun()
@@ -117,6 +118,7 @@ class LiveServer(ThreadingHTTPServer):
         self.server_port = self.server_address[1]
 
     def process_request(self, request: Any, client_address: Any) -> None:
+        """Answer a request in a new thread, or close its connection if `REQUESTS_MAX` are being answered."""
         if self._request_slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:

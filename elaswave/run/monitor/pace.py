@@ -52,7 +52,7 @@ class Pace:
         self._furthest = point
 
     def _note_for_rates(self, point: Point) -> None:
-        """Add a step to the points from which the rates are measured.
+        """Add a committed step to the recent ones from which the rates are measured.
 
         A view's rates hold until a later view has two steps, so that a change of members leaves no gap in them.
         """

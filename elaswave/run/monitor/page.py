@@ -44,6 +44,7 @@ MEMBERS_LEGEND = {
 
 
 def page(report: RunReport) -> str:
+    """Return the whole of `report.html` for a run."""
     if (script := report.history.run.script) is not None:
         return _page_of_script(report, script)
     sections = [_header(report), _tiles(report), _periods(report), _loss(report), _held_out(report), _members(report)]
@@ -108,6 +109,7 @@ def _headline(report: RunReport) -> str:
 
 
 def _lead(report: RunReport) -> str:
+    """Return the paragraph below the headline: steps, workers, failures, the time to recover, and the comparison."""
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
     first = f"{report.last_step:,} steps on {counted(_first_worker_count(report), 'worker')}. "
     if not died:
@@ -123,6 +125,7 @@ def _lead(report: RunReport) -> str:
 
 
 def _tiles(report: RunReport) -> Markup:
+    """Return the key figures at the top of the report, such as time to recover, lost samples and throughput."""
     ledger = report.ledger
     mttrs_s = report.mttrs_s
     tiles = []
@@ -158,6 +161,7 @@ def _tiles(report: RunReport) -> Markup:
 
 
 def _periods(report: RunReport) -> Markup:
+    """Return the section with the throughput of each period between two changes of workers or plan."""
     if not report.throughput.periods:
         return Markup("")
     header, rows = period_rows(report.throughput, report.rate_unit, ROWS_MAX)
@@ -202,6 +206,7 @@ def _members(report: RunReport) -> Markup:
 
 
 def _recoveries(report: RunReport) -> Markup:
+    """Return the section about recoveries: a chart and a table of their phases, and a table of their costs."""
     note = (
         "The time from a failure until the slowest survivor has finished the interrupted step (MTTR), divided into its "
         "phases. Recomputed work includes the whole share of failed workers, whose progress is unknown."
@@ -270,6 +275,7 @@ def _recomputed_text(recovery: MeasuredRecovery | Healing) -> str:
 
 
 def _healings(report: RunReport) -> Markup:
+    """Return the section that lists each repair of corrupted state from snapshots."""
     start_t = report.history.started_t
     rows = []
     for healing in report.healings[:ROWS_MAX]:
@@ -291,6 +297,7 @@ def _healings(report: RunReport) -> Markup:
 
 
 def _changes(report: RunReport) -> Markup:
+    """Return the section that lists the joins and planned leaves, with the delay that each has cost."""
     rows = []
     for change in report.changes[:ROWS_MAX]:
         stall = milliseconds(change.stall_s)
@@ -303,6 +310,7 @@ def _changes(report: RunReport) -> Markup:
 
 
 def _evidence(report: RunReport) -> Markup:
+    """Return the section with the data behind the verdict: totals, workers, views, and notes such as errors."""
     history = report.history
     start_t = report.history.started_t
     views = [
@@ -330,6 +338,7 @@ def _evidence(report: RunReport) -> Markup:
 
 
 def _totals(report: RunReport) -> list[list[str]]:
+    """Return the label and value of each row in the report's table of totals, such as digest and sample counts."""
     ledger = report.ledger
     comparison = report.comparison
     unit = ledger.unit.capitalize()
@@ -368,6 +377,7 @@ def _totals(report: RunReport) -> list[list[str]]:
 
 
 def _table_of_workers(report: RunReport) -> Markup:
+    """Return a table with a row for each worker process: when it joined and left, its figures, and how it ended."""
     shown = {
         name: column for name, column in COLUMNS.items() if any(name in figures for figures in report.figures.values())
     }
@@ -390,6 +400,7 @@ def _table_of_workers(report: RunReport) -> Markup:
 
 
 def _reproduce(report: RunReport) -> Markup:
+    """Return the section that tells how to repeat the run: its command, its config and its faults."""
     history = report.history
     is_of_script = history.setting("model", "name") in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
     faults = " --faults faults.toml" if history.faults else ""

@@ -16,7 +16,10 @@ LEFT_ALIGNED = ("layers", "micro-batches", "cause")
 
 
 def period_rows(throughput: Throughput, unit: str, rows_max: int) -> tuple[list[str], list[list[str]]]:
-    """Make the header and the rows of the first period and the newest ones, without empty columns."""
+    """Return the header and the rows of the throughput table, without empty columns.
+
+    It has at most `rows_max` periods: the first, and the newest ones. `unit` is what the rate counts.
+    """
     periods = throughput.periods
     cells = [_cells(period, throughput, unit) for period in (*periods[:1], *periods[1:][1 - rows_max :])]
     header = [title for title in cells[0] if any(row[title] != NO_VALUE for row in cells)]
@@ -28,6 +31,7 @@ def left_columns(header: Sequence[str]) -> list[int]:
 
 
 def _cells(period: Period, throughput: Throughput, unit: str) -> dict[str, str]:
+    """Return one period's row of the throughput table, by column title; `unit` is what its rate counts."""
     share = throughput.share_of_healthy(period.rate)
     clocks = period.clocks
     return {

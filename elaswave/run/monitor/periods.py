@@ -92,12 +92,14 @@ class _Setup:
 
 
 def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
+    """Return a run's rate in each period between two changes, overall, and while healthy; `rates` are its steps'."""
     periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
     healthy_rate = _healthy_rate(periods, rates, _detection_steps(history))
     return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate)
 
 
 def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
+    """Yield the stretches of steps with the same workers, plan and stragglers, each with its rate and its causes."""
     commits: dict[int, list[Commit]] = {}
     for commit in history.commits:
         commits.setdefault(commit.step, []).append(commit)
@@ -134,6 +136,7 @@ class _Setups:
     """Follows the events that change a setup, step by step."""
 
     def __init__(self, history: History) -> None:
+        """Queue the events that change workers' shares or stragglers, in the order in which they take effect."""
         events = (*history.recovered, *history.slow, *history.replanned)
         self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
@@ -144,7 +147,7 @@ class _Setups:
         self._catching_up = set(history.writers - founders)
 
     def advance(self, commits: Sequence[Commit]) -> _Setup:
-        """Go on to the step with these commits, and return its setup."""
+        """Go on to the step with these commits, and return its setup: who computed which share, and who was slow."""
         epoch = max(commit.voted for commit in commits)
         while self._pending and _in_force_from(self._pending[0]) <= (epoch, commits[0].step):
             self._apply(self._pending.popleft())
@@ -158,6 +161,7 @@ class _Setups:
         return _Setup(shares, {worker: self.slowdowns[worker] for worker in shares if worker in self.slowdowns})
 
     def _apply(self, event: Recovered | Slow | Replanned) -> None:
+        """Update the workers' shares of a step, or their slowdowns, after a recovery, new plan or straggler."""
         members = self._members.get(event.epoch, {})
         if isinstance(event, Recovered):
             self._shares[event.worker_id] = Share(event.rank, event.stage, tuple(event.layers), event.micro_batches)
@@ -167,6 +171,10 @@ class _Setups:
             self._apply_slow(event, members)
 
     def _apply_slow(self, event: Slow, members: Mapping[int, str]) -> None:
+        """Note that a worker has become a straggler or is none any more, and any change of its micro-batches.
+
+        `members` maps the ranks of the event's view to worker ids.
+        """
         target = members[event.target_rank]
         if event.slow and event.factor > 1:
             self.slowdowns[target] = event.factor
@@ -180,7 +188,10 @@ class _Setups:
 
 
 def _with_counts(shares: Mapping[str, Share], steps: Sequence[Sequence[Commit]]) -> tuple[Share, ...]:
-    """Return the shares, with any number of micro-batches that no plan tells taken from the fullest step's commits."""
+    """Return the workers' shares of a period, with the numbers of micro-batches filled in where no plan tells them.
+
+    These are counted in the commits of that one of `steps` which has the most.
+    """
     fullest = max(steps, key=lambda commits: sum(len(commit.micro_batches) for commit in commits))
     counts = {commit.worker_id: len(commit.micro_batches) for commit in fullest}
     completed = []
@@ -223,6 +234,10 @@ def _causes(
 
 
 def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodClocks | None:
+    """Return the range of device clocks in a period's steps, and the gain in rate over nominal clocks.
+
+    The result is None if no clock was set.
+    """
     commits = [commit for commits in steps for commit in commits]
     # each worker's last clock counts, as those of the plan before may last for a step or two
     clocks = {commit.worker_id: commit.mhz for commit in commits if commit.mhz is not None}.values()
@@ -242,7 +257,10 @@ def _detection_steps(history: History) -> int:
 
 
 def _healthy_rate(periods: Sequence[Period], rates: Sequence[Rate], detection_steps: int) -> float | None:
-    """Return the rate with as many workers as at the start and no straggler, or None if no step shows it."""
+    """Return the rate with as many workers as at the start and no straggler, or None if no step shows it.
+
+    It is the baseline for the other periods. A straggler may slow the job for `detection_steps` before it is found.
+    """
     healthy = []
     for period, following in zip_longest(periods, periods[1:]):
         hides_straggler = following and any(cause.kind is Change.STRAGGLER for cause in following.causes)

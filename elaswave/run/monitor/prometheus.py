@@ -48,6 +48,7 @@ def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
 
 
 def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
+    """Return the name, help text and present value of each gauge; the value is None if it isn't known."""
     copied = sum(run.rank_states[rank].copied_bytes for rank in run.ranks)
     most = max((slot.device_bytes for slot in run.members if slot.device), default=None)
     totals = [slot.device_total for slot in run.members if slot.device_total]
@@ -71,6 +72,7 @@ def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
 
 
 def _buckets(seconds: Sequence[float]) -> list[tuple[str, float]]:
+    """Count recovery times into the cumulative buckets of a Prometheus histogram, each named by its upper bound."""
     bounds = (*MTTR_BOUNDS_S, float("inf"))
     inside = [sum(low < value <= high for value in seconds) for low, high in zip((-1.0, *bounds), bounds, strict=False)]
     named = ["+Inf" if bound == float("inf") else f"{bound:g}" for bound in bounds]

@@ -145,10 +145,12 @@ def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
 
 
 def _was_member(history: History, report: Recovered) -> bool:
+    """Return whether the worker of a recovery's event was in an earlier view, and so is a survivor and not new."""
     return history.first_epochs.get(report.worker_id, report.epoch) < report.epoch
 
 
 def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
+    """Return, by view number, the events with which workers entered that view, without later repairs within it."""
     return {epoch: rounds[0] for epoch, rounds in _rounds_by_epoch(recovered).items()}
 
 
@@ -207,7 +209,10 @@ def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
 def _recovery(
     history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
 ) -> MeasuredRecovery:
-    """Measure the recovery into one view, from the fault to the next commit of its slowest survivor."""
+    """Measure the recovery into view `epoch`, from the fault to the next commit of its slowest survivor.
+
+    `group` has the event with which each worker entered the view. Commits and phases are by worker id.
+    """
     lost = _lost_workers(history, epoch)
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
     with_losses = [report for report in group if report.lost]
@@ -318,6 +323,7 @@ def _faults(
 def _cause(
     history: History, reports: Sequence[Recovered], lost_ranks: Sequence[int], lost: Sequence[Membership]
 ) -> str:
+    """Say why workers were lost: from the injected faults, or else the nodes' evidence, or else the `reports`."""
     faults = _faults(history, lost_ranks, lost, min(report.t for report in reports))
     if faults:
         return ", ".join(sorted({f"{fault.what} in {fault.phase}" if fault.phase else fault.what for fault in faults}))
@@ -327,6 +333,7 @@ def _cause(
 
 
 def _next_commit_t(commits: Sequence[Commit], report: Recovered, fault_t: float | None) -> float:
+    """Return when a worker first committed a new step after the fault and its recovery `report`; infinity if never."""
     start = 0 if fault_t is None else bisect_right(commits, fault_t, key=lambda commit: commit.t)
     return next(
         (commit.t for commit in commits[start:] if commit.epoch >= report.epoch and commit.step > report.step), _NEVER

@@ -38,6 +38,7 @@ def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = N
 
 
 def _table(recoveries: Sequence[MeasuredRecovery], width: int | None) -> str:
+    """Lay out a row for each recovery, or a column for each if the rows would be wider than `width`."""
     rows = [
         (
             numbered("rank", recovery.lost_ranks),

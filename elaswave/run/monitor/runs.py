@@ -32,7 +32,10 @@ def read_history(run_folder: str | Path) -> "History":
 
 
 def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History":
-    """Read the history of a run as `read_history` does, but fold the ordinary steps of a long run."""
+    """Read the history of a run for its report, in little memory even if the run is long.
+
+    With more than `bytes_min` of events, ordinary steps are kept as a few numbers each; see `folding`.
+    """
     from elaswave.run.monitor.history import build_history
     from elaswave.run.monitor.steps import micro_batches_per_step
 

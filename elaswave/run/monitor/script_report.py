@@ -27,6 +27,7 @@ def restart_table(restarts: Sequence[Restart]) -> str:
 
 
 def script_facts(run: RunState, script: ScriptRun) -> list[tuple[str, str]]:
+    """Return the label and text of each line in the report of an unedited script that restarts after failures."""
     facts = [
         ("steps", str(run.step or "none seen")),
         ("checkpoint", f"of step {run.checkpoint_step}" if run.checkpoint_step else "none seen"),

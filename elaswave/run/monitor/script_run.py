@@ -67,11 +67,13 @@ class ScriptRun:
         return is_new
 
     def note_failure(self, t: float) -> None:
+        """Note a sign of a failure at the wall time `t`. The time to recover counts from the earliest such sign."""
         self._failed_t = min(t, self._failed_t or t)
         if self._interrupted_start is not None:
             self._update(fault_t=self._failed_t)
 
     def note_stop(self, event: ScriptStopped) -> None:
+        """Note that a node's processes have stopped: begin a restart if one follows, or drop it if the job fails."""
         self.end = event.end
         if event.end == ScriptEnd.RESTART:
             self._begin_restart(event.t)
@@ -82,6 +84,7 @@ class ScriptRun:
             self._interrupted_start = None
 
     def note_resume(self, event: ScriptResumed) -> None:
+        """Add to the pending restart the step that the script has resumed from, and the lost steps, if known."""
         if self._interrupted_start is not None and event.lost_steps is not None:
             self._update(step=event.step + event.lost_steps, resumed_step=event.step, lost_steps=event.lost_steps)
 
@@ -123,6 +126,7 @@ class ScriptRun:
         self.restarts[-1] = replace(self.restarts[-1], **values)
 
     def _rate(self) -> float | None:
+        """Return the steps per second since the script's newest start with steps; None before two are recorded."""
         first, last = self._first, self._last
         if first is None or last is None or last.done_t <= first.done_t:
             return None

@@ -53,6 +53,7 @@ class SafeSink:
         self._sink = None
 
     def _call(self, method: str, *arguments: RawEvent) -> None:
+        """Call a method of the wrapped sink. If it raises, warn and drop the sink, so that the training goes on."""
         try:
             if self._sink is not None:
                 getattr(self._sink, method)(*arguments)
@@ -116,6 +117,10 @@ class LoggerSink:
         self._logger: Any = None
 
     def emit(self, event: RawEvent) -> None:
+        """Log a step's numbers or the script's metrics, if this worker logs for the job.
+
+        The logger is created when it is first needed.
+        """
         if not self._logging_worker.is_writer_of(event):
             return
         if event["kind"] == Kind.STEP_COMMITTED:
@@ -164,6 +169,7 @@ class TensorBoard:
         self._writer: Any = None
 
     def emit(self, event: RawEvent) -> None:
+        """Write an event's scalars if this worker logs for the job; otherwise close this worker's file."""
         if not self._logging_worker.is_writer_of(event):
             self.close()
             return
@@ -212,6 +218,7 @@ class OpenTelemetry:
         self._phases: list[RawEvent] = []
 
     def emit(self, event: RawEvent) -> None:
+        """Export a committed step or a recovery as a span. A recovery's phases are kept until its own event comes."""
         kind = event.get("kind")
         if kind == Kind.SPAN and event["name"] in PHASES:
             self._phases.append(event)
@@ -227,6 +234,7 @@ class OpenTelemetry:
             self._provider.shutdown()
 
     def _recovery(self, event: RawEvent) -> None:
+        """Export a recovery as a span, with a child span for each phase that was collected since the last one."""
         from opentelemetry import trace
 
         phases = self._phases
@@ -240,12 +248,14 @@ class OpenTelemetry:
         recovery_span.end(_ns(event["t"]))
 
     def _span(self, name: str, t0: float, event: RawEvent, details: Mapping[str, Any], context: Any = None) -> Any:
+        """Start and return a span at the wall time `t0`, with the event's worker and `details` as attributes."""
         values = {**{key: event.get(key) for key in ("rank", "worker_id", "pid", "epoch")}, **details}
         attributes = {f"elaswave.{key}": value for key, value in values.items() if value is not None}
         return self._tracer.start_span(name, context, start_time=_ns(t0), attributes=attributes)
 
 
 def _provider(run: str) -> Any:
+    """Create a tracer provider that exports spans by OTLP over HTTP, labelled with the name of the `run`."""
     from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
     from opentelemetry.sdk.resources import Resource
     from opentelemetry.sdk.trace import TracerProvider
@@ -306,6 +316,10 @@ class DetailFilter:
         self._sink.close()
 
     def _filter(self, event: RawEvent) -> None:
+        """Pass an event on, or hold it back if it is a span of an ordinary step, to keep a long run's files small.
+
+        An unusual event, such as a failure, releases the held spans, and the next steps are passed on in full.
+        """
         kind = event["kind"]
         if kind == Kind.SPAN and event["name"] not in PHASES:
             step = event.get("step") or 0

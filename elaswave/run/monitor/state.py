@@ -134,7 +134,10 @@ class RunState:
             self.observe(event)
 
     def observe(self, event: RawEvent) -> Line | None:
-        """Process an event; returns a line if it is worth one. Ignores invalid events."""
+        """Update the state with an event, and return a message for the user if the event merits one.
+
+        Invalid events are ignored.
+        """
         t = event.get("t")
         kind = event.get("kind")
         if not is_time(t) or not isinstance(kind, str):
@@ -194,6 +197,7 @@ class RunState:
         return self.paused or (self._wait_step is not None and self.step <= self._wait_step)
 
     def describe(self, state: RunStatus) -> str:
+        """Return the run's status in words with its step, such as `failed after step 7 of 100: ...`."""
         knows_end = self.total_steps and (self.loop == 1 or state is RunStatus.FINISHED)
         step = f"step {self.step}" + (f" of {self.total_steps}" if knows_end else "")
         after = f"after {step}" if self.step else "before its first step"
@@ -222,6 +226,7 @@ class RunState:
         return f"{nodes}waiting for the workers to load the script, and for missing nodes"
 
     def summary(self) -> str:
+        """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
         loss = "" if self.loss is None else f"loss {self.loss:.4f}"
         workers = counted(self.num_workers, "worker") if self.num_workers else ""
         return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
@@ -317,6 +322,7 @@ class RunState:
         self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
 
     def _on_run(self, event: RawEvent) -> tuple[str, Tone]:
+        """Take the number of steps, the batch size and the number of workers from the event of the job's start."""
         training = as_mapping(as_mapping(event.get("config")).get("training"))
         steps = int(training.get("steps") or 0)
         self.pace.samples_per_step = int(training.get("train_batch_size") or 0)
@@ -325,6 +331,7 @@ class RunState:
         return f"started with {counted(self.num_workers, 'worker')}", Tone.DETAIL
 
     def _on_view(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note the members of a newer view, and return its message: a warning for a pause or unexplained failure."""
         epoch = int(event["epoch"])
         members = [(int(rank), str(who), int(pid)) for rank, who, pid in event["members"]]
         if epoch <= self._newest_epoch:
@@ -351,6 +358,10 @@ class RunState:
         return text, Tone.BAD if has_unexplained_end or (self.paused and not has_stopped) else Tone.DETAIL
 
     def _on_step_committed(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note a worker's commit; a step's first one updates loss, rates and curves. Return a line of progress if due.
+
+        Commits that a rollback has voided are ignored.
+        """
         step = int(event["step"])
         t = float(event["t"])
         if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
@@ -381,6 +392,7 @@ class RunState:
         return self.summary(), Tone.CALM
 
     def _worker_committed(self, slot: RankState, event: RawEvent) -> None:
+        """Update a rank's state, `slot`, from its worker's commit: step, time, device figures and micro-batches."""
         slot.step = int(event["step"])
         slot.committed_t = float(event["t"])
         slot.phase = ""
@@ -397,6 +409,7 @@ class RunState:
             self._step_times_s.append(slot.step_s)
 
     def _on_recovery(self, event: RawEvent) -> None:
+        """Note that a worker has finished a recovery, with its new stage, layers, micro-batches and snapshots."""
         slot = self._rank_state(event["rank"])
         if not self._newest_epoch:  # inside a worker, which may have joined late
             last_step = int(event.get("last") or ENDLESS)
@@ -410,6 +423,7 @@ class RunState:
         slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
 
     def _on_replanned(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note each rank's stage, layers and micro-batches in a pipeline's new plan, and return its message, if any."""
         plan = read(Replanned, event)
         for share in plan.shares:
             slot = self._rank_state(share.rank)
@@ -426,6 +440,7 @@ class RunState:
             self._rank_state(event["rank"]).phase = str(event["name"])
 
     def _on_joined(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note which process holds a rank, and return a message if it has joined after the first step."""
         if self.script is not None:  # it has become elastic after steps of its own
             self.script = None
             self._forget_steps()
@@ -439,6 +454,7 @@ class RunState:
         return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
         self._left_workers.add(str(event.get("worker_id")))
         if event.get("reason") == GOES_BACK:
             return None
@@ -452,6 +468,7 @@ class RunState:
         return f"rank {event['rank']} left after step {event.get('step', self.step)}: {event['reason']}", Tone.DETAIL
 
     def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note that a worker or spare has died, and return a message the first time, unless the run has finished."""
         self.spare_pids.discard(event.get("pid", 0))
         rank = event.get("rank")
         evidence = event.get("evidence", "")
@@ -482,6 +499,7 @@ class RunState:
         return waiting.message, Tone.CALM
 
     def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
+        """Return the message for an injected fault or its end. Injected corruption is noted until it is found."""
         more = as_mapping(event.get("more"))
         rank = event.get("target_rank")
         where = f" in {event['phase']}" if event.get("phase") else ""
@@ -524,6 +542,7 @@ class RunState:
         return f"step {event.get('step')}: {event['message']}", Tone.CALM
 
     def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
+        """Count a result that differed between workers, and mark the rank as faulty if its processor is the cause."""
         self.wrong_results += 1
         self._unfound_faults.pop(event["target_rank"], None)
         if event["cause"] == "processor":
@@ -534,6 +553,10 @@ class RunState:
         return str(event["message"]), Tone.BAD
 
     def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
+        """Rewind the step and the curves to the checkpoint of a rollback.
+
+        After data corruption, the later steps count as doubtful until they have been repeated and compared.
+        """
         self.step = int(event["to"])
         self._wait_step = None
         self.checkpoint_step = self.step
@@ -546,6 +569,7 @@ class RunState:
         return str(event["message"]), Tone.BAD
 
     def _on_reviewed(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note the result of a rollback after data corruption: the first wrong step, and which steps stay in doubt."""
         doubts = [event.get("doubtful_from"), None if self._is_reviewing else self.doubtful_from]
         self.doubtful_from = min((int(step) for step in doubts if step is not None), default=None)
         self._is_reviewing = False
@@ -575,12 +599,14 @@ class RunState:
         return f"error: {who}{message}", Tone.BAD
 
     def _forget_steps(self) -> None:
+        """Reset the progress when an unedited script changes between elastic training and its own processes."""
         self.step = self.total_steps = self.checkpoint_step = 0
         self.loss = None
         self._wait_step = None
         self.pace = Pace()
 
     def _on_script_started(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note the processes that a node has started for a non-elastic script; return a message for a restart."""
         started = read(ScriptStarted, event)
         if self.script is None:  # an elastic attempt may have come before
             self.script = ScriptRun(name=started.script)
@@ -598,6 +624,7 @@ class RunState:
         return (f"{started.cause}; all processes restart", Tone.BAD) if is_new and started.cause else None
 
     def _on_script_resumed(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note the step from which a restarted script continues, and drop the later points of the curve of rates."""
         resumed = read(ScriptResumed, event)
         if self.script is not None:
             self.script.note_resume(resumed)
@@ -605,6 +632,7 @@ class RunState:
         return resumed.message, Tone.BAD if resumed.lost_steps is None else Tone.GOOD
 
     def _on_script_step(self, event: RawEvent) -> None:
+        """Note a step of a script that isn't elastic. It is recorded once, and counts for all ranks."""
         done = read(ScriptStep, event)
         self.checkpoint_step = done.checkpoint
         if self.script is None or not self.script.note_step(done):
@@ -620,6 +648,7 @@ class RunState:
             slot.step_s = 1 / rate if rate else None
 
     def _on_script_stopped(self, event: RawEvent) -> None:
+        """Note that the processes of a script that isn't elastic have stopped, with their error, if any."""
         stopped = read(ScriptStopped, event)
         if self.script is not None and stopped.start == self.script.start:
             self.script.note_stop(stopped)
@@ -634,5 +663,6 @@ class RunState:
 
 
 def _appended(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
+    """Append a point to a curve, and return the curve, thinned out if it has more than `POINTS_MAX` points."""
     points.append(point)
     return downsample(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points

@@ -91,6 +91,7 @@ def micro_batches_per_step(config: Mapping[str, Any]) -> int | None:
 
 
 def ledger(history: History) -> Ledger:
+    """Account for every step of a run from its commits, to show which samples were trained, lost or counted twice."""
     size = history.setting("training", "micro_batch_size")
     expected = micro_batches_per_step(history.config)
     groups: dict[int, list[Commit]] = {}
@@ -112,7 +113,11 @@ def ledger(history: History) -> Ledger:
 
 
 def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> CommittedStep:
-    """Combine all commits of a step, and find its duplicate, missing and unconfirmed micro-batches."""
+    """Combine all commits of step `number`, and find its duplicate, missing and unconfirmed micro-batches.
+
+    `expected` is the number of micro-batches in a usual step. An unconfirmed one is in the sum, but its worker died
+    before it could record that.
+    """
     expected = next((commit.of for commit in commits if commit.of is not None), expected)
     final_commits = _final_attempt(commits, expected)
     counts = Counter(micro_batch for commit in final_commits for micro_batch in commit.micro_batches)
@@ -197,6 +202,7 @@ class Rate:
 
 
 def rates(steps: Sequence[CommittedStep]) -> tuple[Rate, ...]:
+    """Return the duration and rate of each step that directly follows another of `steps`."""
     return tuple(
         Rate(step=step.step, t=step.t, epoch=step.epoch, seconds=seconds, tokens_per_s=step.tokens / seconds)
         for before, step in pairwise(steps)

@@ -86,6 +86,7 @@ class Device:
 
 
 def devices(history: History) -> tuple[Device, ...]:
+    """Return the peak memory and mean utilization of each worker's accelerator, in order of rank."""
     last = {commit.worker_id: commit for commit in history.commits if commit.device}
     percents = dict[str, list[int]]()
     for commit in history.commits:
@@ -174,9 +175,9 @@ def trace_text(results: Mapping[str, float]) -> str:
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
-    """Return, by worker, a summary of each field of its commits that has a `Column`.
+    """Return the numbers for the report's table of workers, such as the median step time, by worker id and field.
 
-    A field without a value is left out.
+    They sum up each field of the commits that has a `Column`. A field without a value is left out.
     """
     values: dict[str, dict[str, list[float]]] = {}
     for commit in history.commits:
@@ -353,6 +354,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
         return converted
 
     def recovery_fields(recovery: MeasuredRecovery) -> dict[str, Any]:
+        """Return a recovery's entry in `report.json`, with the rates and utilization around it, and its plan."""
         rate_before, rate_after = steps.rate_around(report.rates, recovery.epoch)
         busy_before, busy_after = report.busy.around(recovery)
         return {
@@ -419,6 +421,7 @@ def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:
 
 
 def _throughput(report: RunReport) -> dict[str, Any]:
+    """Return the entry `throughput` of `report.json`: the overall and the healthy rate, and all periods."""
     throughput = report.throughput
     periods = [
         {
@@ -440,6 +443,7 @@ def _throughput(report: RunReport) -> dict[str, Any]:
 
 
 def _steps(report: RunReport) -> dict[str, Any]:
+    """Return the entry `steps` of `report.json`: counts of steps and samples, what is missing, and rates."""
     step_ledger = report.ledger
     return {
         "number": step_ledger.num_steps,
@@ -460,6 +464,7 @@ def _steps(report: RunReport) -> dict[str, Any]:
 
 
 def _digest(report: RunReport) -> dict[str, Any]:
+    """Return the entry `digest` of `report.json`: the final state's digest, and any comparison with a reference."""
     final = report.ledger.steps[-1].digest if report.ledger.steps else None
     if (comparison := report.comparison) is None:
         return {"final": final, "reference": None, "first_mismatch_step": None}

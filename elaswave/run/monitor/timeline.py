@@ -65,7 +65,10 @@ class RankPlan:
 
 
 def windows(history: History, recovery: MeasuredRecovery) -> tuple[Window, ...]:
-    """Return those steps before, at and after a recovery that are recorded in detail, in order."""
+    """Return what each worker did in the steps before, at and after a recovery, for the report's timelines.
+
+    Steps that were not recorded in detail are left out.
+    """
     ends: dict[int, float] = {}
     for commit in history.commits:
         ends[commit.step] = max(ends.get(commit.step, commit.t), commit.t)
@@ -78,6 +81,10 @@ def windows(history: History, recovery: MeasuredRecovery) -> tuple[Window, ...]:
 
 
 def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, end_t: float) -> Window | None:
+    """Return a lane for each worker with what it did in one step, up to `end_t`; None if the step has no spans.
+
+    `name` is the step's place around the recovery: `healthy`, `hit` or `after`.
+    """
     start_t = min((s.t0 for s in history.spans if s.step == step and s.micro_batch is not None), default=None)
     if start_t is None:
         return None
@@ -105,6 +112,7 @@ def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, 
 
 
 def _kind(span: Span) -> str:
+    """Return the kind of block, and so the colour, with which a timeline draws a span."""
     if span.name in PHASES:
         return RECOVERY
     if span.name == StepPart.BACKWARD:

@@ -60,6 +60,7 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
 
 
 def _facts(run: LiveRun, over: bool) -> list[str]:
+    """Return the short facts for the line below the progress bar; no counts of workers if the run is `over`."""
     facts = [] if over else [f"workers {len(run.ranks)}"]
     if not over and run.script is None:
         facts.append(f"spares waiting {len(run.spare_pids)}")
@@ -77,7 +78,10 @@ def _facts(run: LiveRun, over: bool) -> list[str]:
 
 
 def _grid(run: LiveRun, rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
-    """Return the table of as many ranks as fit, in order of rank; it prefers those that don't train normally."""
+    """Return the table of ranks within `room` lines. If not all fit, those that train normally are left out first.
+
+    Each of `rows` is a rank's state, with what its worker is doing.
+    """
     shown = rows
     if len(rows) > room:
         shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
@@ -109,6 +113,7 @@ def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[st
 
 
 def _cells(run: LiveRun, slot: RankState, state: str) -> dict[str, Text]:
+    """Return one rank's row of the table, by column; `state` is what its worker is doing, from `activity_of`."""
     if state == "free" or (state == "ended" and slot.rank not in run.ranks):  # it has no part in the present plan
         slot = replace(slot, step_s=None, stage=None, layers=(), micro_batches=None, mhz=None)
     busy = "" if slot.device_busy is None else f" {slot.device_busy}%"

@@ -20,10 +20,13 @@ def trace(history: History) -> dict[str, Any]:
 
 
 def _trace_pid(rank: int | None) -> int:
+    """Return the process number under which the trace shows a rank; 0 stands for the whole job."""
     return 0 if rank is None else rank + 1
 
 
 def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
+    """Yield the trace's metadata events, which name a process after each rank, and a thread after each worker."""
+
     def name(kind: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
         return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": arguments}
 
@@ -36,6 +39,7 @@ def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, An
 
 
 def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
+    """Yield a trace event for each timed part of a step or recovery, in the lane of its worker."""
     for span in history.spans:
         if span.worker_id not in lanes:
             continue
