@@ -48,6 +48,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
+    """Import a public name at its first use, so that `import elaswave` alone doesn't import torch."""
     try:
         module, attribute = _HOMES[name]
     except KeyError:

@@ -172,6 +172,7 @@ class FormerNames:
     stage = property(lambda self: layers_of(self).stage)
 
     def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> AbstractContextManager[None]:
+        """Return a context that times one phase of a recovery; an alias of `Member.phase`."""
         return self.member.phase(phase, times, since)
 
     def computed(self, seconds: float) -> None:

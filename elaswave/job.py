@@ -82,9 +82,10 @@ def join(
 
 
 def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
-    """Connect this process to its job, with events going only to `recorder` and faults coming only from `probe`.
+    """Connect this process to its job as `join` does, with the config as it is and a given recorder and probe.
 
-    Otherwise it works as `join` does; see `core.joining.join`.
+    Events go only to `recorder`. Faults come only from `probe`, which is called at each point where one may be
+    injected. See `core.joining.join`.
     """
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
@@ -128,7 +129,10 @@ class Job(Handle, PipelineCalls, FormerNames):
         return self.member.engine.note_answer(successor.note_answer(self._is_main(), is_of_script=True))
 
     def _is_main(self) -> bool:
-        """Return whether this is the main worker, without recording that the script has asked."""
+        """Return whether this is the main worker, the one that logs and saves.
+
+        Unlike `is_main`, this doesn't record that the script has asked.
+        """
         member = self.member
         is_main = self.member.engine.is_main
         if is_main is not None:
@@ -391,5 +395,6 @@ class Job(Handle, PipelineCalls, FormerNames):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Leave the job at the end of the `with` block, and put torch's own `init_process_group` back."""
         restore_group()
         self.member.engine.leave(self.member, error)
