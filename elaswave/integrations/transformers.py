@@ -82,6 +82,7 @@ class Elastic(_AnyTrainer):
     """
 
     def __init__(self, model: Any = None, args: Any = None, *rest: Any, job: Job | None = None, **more: Any) -> None:
+        """Refuse arguments that aren't elastic, hide a request for sharding from transformers, and set up the base."""
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
         check_assigned_methods()
@@ -143,6 +144,7 @@ class Elastic(_AnyTrainer):
         self.__set_process_zero(role.is_main())
 
     def __set_process_zero(self, value: Any) -> None:
+        """Set the flags in the Trainer's state by which callbacks tell whether this worker logs and writes."""
         self.state.is_world_process_zero = value
         self.state.is_local_process_zero = True if world.leads_other_node else value
 
@@ -208,6 +210,7 @@ class Elastic(_AnyTrainer):
         return output
 
     def __join(self) -> Job:
+        """Join a job for this training; a sharded model gets the job that all the script's sharded models share."""
         if self.__sharding is None:
             return launched.join(self.args.seed)
         from elaswave.integrations.sharding.model import job_for_sharded_models
@@ -384,6 +387,10 @@ class Elastic(_AnyTrainer):
         end_epoch()
 
     def __train_step(self, model: Any, step: Step, steps_in_epoch: int) -> None:
+        """Run one step with its callbacks: compute this worker's batches, update the weights, and count the step.
+
+        Raises StepAbandoned if a worker of a sharded model fails meanwhile.
+        """
         self.__progress.resume()
         leave_if_abandoned(self.__job)
         self.__update_role()
@@ -452,12 +459,16 @@ class Elastic(_AnyTrainer):
         return super()._finalize_training(*args, **more)
 
     def __add_loss(self, loss: float) -> None:
+        """Add a step's loss to the Trainer's sum; as there, a filtered NaN or infinity counts as the mean so far."""
         if self.args.logging_nan_inf_filter and not math.isfinite(loss):
             loss = float(self._tr_loss) / (1 + self.state.global_step - self._globalstep_last_logged)
         self._tr_loss += loss
 
     def __update_weights(self, model: Any) -> None:
-        """Clip the gradients, and step the optimizer and scheduler. A successor may get the true norm meanwhile."""
+        """Clip the gradients, step the optimizer and scheduler, and keep the norm and learning rate for the log.
+
+        A failed main worker's successor has only replayed the step, and may get the true norm during the callbacks.
+        """
         norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
         self.__progress.last_update = self._get_grad_norm(model, grad_norm=norm), None
         self.control = self.callback_handler.on_pre_optimizer_step(self.args, self.state, self.control)
@@ -565,6 +576,7 @@ class Elastic(_AnyTrainer):
             self.__sharded_files.save_model(save, output_dir or self.args.output_dir)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        """Save optimizer and scheduler; a sharded model's optimizer is left out, as it is saved with the shards."""
         if self.__sharded_files is None:
             super()._save_optimizer_and_scheduler(output_dir)
         else:
@@ -615,6 +627,10 @@ class Elastic(_AnyTrainer):
         return Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
 
     def __write_checkpoint(self, model: Any, trial: Any) -> None:
+        """Write the Trainer's own files of a checkpoint on this worker, with kept generations and other changed models.
+
+        The checkpoint is marked as unfinished meanwhile.
+        """
         self.__runtime.confirm_owner()
         has_shards = self.__sharded_files is not None and not self.args.save_only_model
         with writing_own_files(self.__checkpoint_folder, has_shards=has_shards), world.alone():

@@ -391,6 +391,8 @@ def _as_active_loader(loader: Loader) -> Iterator[None]:
 
 
 def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) -> Callable[..., Any]:
+    """Wrap `function` so that a call runs it only if `is_due()`; without a function, return such a decorator."""
+
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         return wraps(work)(lambda *args, **more: work(*args, **more) if is_due() else None)
 
@@ -398,6 +400,7 @@ def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) ->
 
 
 def _refuse_tensor_parallelism(objects: Iterable[Any]) -> None:
+    """Raise NotElastic for a tensor-parallel model among the objects given to an `Accelerator` that shards nothing."""
     for size in (getattr(given, "tp_size", None) for given in objects if isinstance(given, torch.nn.Module)):
         if isinstance(size, int) and size > 1:
             reason = "needs a parallelism_config with the same tp_size"

@@ -32,7 +32,10 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
 
 @contextmanager
 def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
-    """Yield the folder to give to accelerate, which would delete older checkpoints before it writes the new one."""
+    """Yield a staging folder for Accelerate to write to, and then publish it as the checkpoint `final`.
+
+    Checkpoints beyond `total_limit` are deleted only after that; Accelerate would delete them before it writes.
+    """
     is_numbered = project.automatic_checkpoint_naming
     surplus = _surplus(project) if is_numbered else []
     project.automatic_checkpoint_naming = False

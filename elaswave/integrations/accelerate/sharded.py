@@ -60,7 +60,10 @@ WRAPPINGS = {
 
 
 def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
-    """Remove what asks for sharding from the arguments of an `Accelerator`, which would shard by itself."""
+    """Remove the sharding plugins from an `Accelerator`'s arguments, and return their `ShardedModels`, if any.
+
+    Accelerate would otherwise shard by itself.
+    """
     if (models := _read_plugins(arguments)) is not None:
         keep_weights_in_files(models.sharding)
         serve_deepspeed(models.sharding)
@@ -68,6 +71,10 @@ def take_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
 
 
 def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
+    """Pop the plugins from an `Accelerator`'s arguments, and return the `ShardedModels` that they ask for, or None.
+
+    The variables of `accelerate launch` count, too. DeepSpeed takes precedence over FSDP.
+    """
     variables = take_variables()
     fsdp = arguments.pop("fsdp_plugin", None)
     config = arguments.pop("parallelism_config", None)
@@ -162,6 +169,7 @@ class ShardedModels:
             show_distributed_type(accelerator)
 
     def join(self, job: Job, accelerator: Any) -> None:
+        """Attach the job that the accelerator has joined, and create the device mesh for its models."""
         self._job = job
         self._mesh = mesh_of(job, self.sharding, accelerator.device)
         if self.sharding.groups is not None:
@@ -201,6 +209,7 @@ class ShardedModels:
         return [real.get(id(given), given) for given in objects]
 
     def _optimizer_for(self, dummy: DummyOptim) -> Any:
+        """Build the optimizer that the DeepSpeed config names, with the `DummyOptim`'s values in place of "auto"."""
         if self.sharding.optimizer is None:
             raise ConfigError("DummyOptim", "given", "needs an optimizer in the DeepSpeed config")
         auto = {"lr": dummy.lr, "weight_decay": dummy.weight_decay}
@@ -209,6 +218,7 @@ class ShardedModels:
         return make_optimizer(self.sharding.optimizer, dummy.params, auto, device_type)
 
     def _scheduler_for(self, dummy: DummyScheduler, optimizer: Optimizer) -> Any:
+        """Build the scheduler that a `DummyScheduler` stands for, by its callable or else the DeepSpeed config."""
         if dummy.lr_scheduler_callable is not None:
             return dummy.lr_scheduler_callable(optimizer)
         if self.sharding.scheduler is None:
@@ -261,6 +271,10 @@ class ShardedModels:
             write_on_main(self._job, state, partial(_save_file, path))
 
     def load(self, folder: Path, models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]) -> None:
+        """Load the models and optimizers from a folder that `save` has written, by shard or unsharded.
+
+        Raises NotElastic for a checkpoint in another format, such as DeepSpeed's own.
+        """
         for name, model, owners in _files_of(models, optimizers):
             if (folder / name).is_dir():
                 with showing_masters(models, are_written=True):
@@ -326,6 +340,7 @@ def _save_file(path: Path, state: Any) -> None:
 
 
 def _step_both(step: Callable[..., Any], scheduler: LRScheduler, optimizer: AcceleratedOptimizer, *args: Any) -> None:
+    """Call the optimizer's original `step`, and then the scheduler's if the weights were updated, as in DeepSpeed."""
     step(*args)
     if optimizer.gradient_state.sync_gradients and not optimizer.step_was_skipped:
         scheduler.step()

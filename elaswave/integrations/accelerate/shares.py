@@ -65,6 +65,7 @@ class RankShare:
         return len(self._loader)
 
     def batches(self, epoch: int) -> Iterator[Any]:
+        """Yield this rank's batches; `epoch` seeds their order, so that all ranks shuffle alike."""
         loader = self._loader
         self._generator.manual_seed(epoch)
         loader.iteration = epoch
@@ -92,6 +93,7 @@ class DispatchedShare:
         return math.floor(rounds) if self._loader.drop_last else math.ceil(rounds)
 
     def batches(self, epoch: int) -> Iterator[Any]:
+        """Yield this rank's part of each round of the stream, cut out by Accelerate's own dispatcher."""
         dataset: Any = self._loader.dataset
         if hasattr(dataset, "set_epoch"):
             dataset.set_epoch(epoch)
@@ -135,6 +137,8 @@ class DispatchedShare:
 
 
 class RoundQueue(IterableDataset):
+    """The batches that `DispatchedShare` has read so far, as a data set for Accelerate's dispatcher."""
+
     def __init__(self, batches: Iterable[Any]) -> None:
         self.batches = deque(batches)
 
@@ -144,5 +148,6 @@ class RoundQueue(IterableDataset):
 
 
 def _end(loader: Any) -> None:
+    """Take a loader off Accelerate's list of active loaders, on which it stays if the script leaves its loop early."""
     if loader.gradient_state.initialized and loader in loader.gradient_state.dataloader_references:
         loader.end()  # the script has left its loop

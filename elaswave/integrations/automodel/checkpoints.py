@@ -87,8 +87,6 @@ class Checkpoints:
         """Run Automodel's `load`, with the patches that fit a checkpoint to this worker's local shards.
 
         `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
-
-        `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
         """
         template = self._runtime.for_shapes(ModelState.state_dict)  # that of an adapter gathers
         with ExitStack() as patches:
@@ -100,6 +98,7 @@ class Checkpoints:
             load()
 
     def read_position(self, folder: str) -> None:
+        """Read the job's position and the degree of expert parallelism from the checkpoint that is being loaded."""
         self.position = stored_position(folder)
         self._stored_degree = self.position.pop(EXPERTS, None)
         if self.position:
@@ -125,6 +124,10 @@ class Checkpoints:
         return None if self._recipe.peft_config else self._recipe.moe_mesh
 
     def _whole_experts(self, *, is_saved: bool) -> Any:
+        """Return the context in which checkpoints see the experts as on a single group; see `as_one_group`.
+
+        It does nothing without expert parallelism, or with an adapter.
+        """
         if self._parallelism is None or self._moe_mesh is None:
             return nullcontext()
         return self._parallelism.as_one_group(is_saved=is_saved)
@@ -157,6 +160,7 @@ class Checkpoints:
         return self._folder.exists() and not is_checkpoint_incomplete(self._folder)
 
     def _write(self, validation_losses: dict[str, float]) -> None:
+        """Write the present step's checkpoint by Automodel's own code, with a checkpointer for the present workers."""
         recipe = self._recipe
         schedule = recipe.step_scheduler
         self._runtime.confirm_owner()

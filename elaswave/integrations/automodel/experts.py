@@ -77,6 +77,7 @@ class Routers:
             gate._cumulative_expert_load = None
 
     def update(self, step: Step) -> None:
+        """Update the routers' biases from the token counts that `end_batch` has collected over a whole step."""
         if not (self._gates and hasattr(self._model, "update_moe_gate_bias")):
             return
         for gate, loads in zip(self._gates, zip(*step.collected, strict=True), strict=True):

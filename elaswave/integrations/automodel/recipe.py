@@ -98,6 +98,7 @@ class Recipe(PlainRecipe):
     """Automodel's recipe for fine-tuning language models, changed to survive the failure of workers."""
 
     def setup(self) -> None:
+        """Join the job, and run Automodel's setup, patched so that every worker builds the same model by itself."""
         self._runtime = ShardedRuntime.join("Automodel", training=Training(seed=self.cfg.get("seed", 42)))
         self._job = self._runtime.job
         self._grid = settings.present_grid(self.cfg)
@@ -126,6 +127,7 @@ class Recipe(PlainRecipe):
             log.warning(OTHER_BALANCE)
 
     def _build(self, build_model: Callable[..., nn.Module], *arguments: Any, **options: Any) -> nn.Module:
+        """Build the model by Automodel's `build_model`, and with expert parallelism also shard its experts."""
         model = build_model(*arguments, **options)
         if self._parallelism:
             self._parallelism.shard(model, self.distributed_setup)
@@ -157,6 +159,7 @@ class Recipe(PlainRecipe):
     # -- the loop --------------------------------------------------------------------------------------------------
 
     def run_train_validation_loop(self) -> None:
+        """Run the job's steps from the loaded checkpoint on, with Automodel's logs, validations and checkpoints."""
         schedule = self.step_scheduler
         loader = _for_job(self.dataloader)
         validation_loaders = {name: _for_job(given) for name, given in self.val_dataloaders.items()}
@@ -180,6 +183,7 @@ class Recipe(PlainRecipe):
             logger.close()
 
     def _take_step(self, step: Step) -> None:
+        """Compute this worker's batches of a step, clip the gradients, and update weights, schedules and routers."""
         counts = self._runtime.count_first(step, self._count_labels) if self._routers.have_losses else {}
         for batch in step:
             self._compute(batch, step, is_train=True, mean_labels=fmean(counts.values()) if counts else None)
@@ -211,10 +215,11 @@ class Recipe(PlainRecipe):
         return train_ft._count_label_tokens(batch["labels"], train_ft._get_loss_ignore_index(self.loss_fn))
 
     def _compute(self, batch: dict[str, Any], shared: Any, *, is_train: bool, mean_labels: float | None = None) -> None:
-        """Compute the mean loss of a batch, weighed by its labels, and in training its gradients.
+        """Compute a batch's loss, and in training its gradients, for the step or evaluation `shared`.
 
-        That gives Automodel's sum over all batches, divided by all labels. An auxiliary loss counts alike in all
-        batches. So then they weigh the same, and divide by their `mean_labels`.
+        The batch's mean loss is weighed by its labels, which gives Automodel's sum over all batches, divided by all
+        labels. An auxiliary loss must count alike in all batches. With one, all batches weigh the same, and divide by
+        `mean_labels`, the step's mean number of labels in a batch.
         """
         labels = batch["labels"]
         count = self._count_labels(batch)
@@ -248,6 +253,7 @@ class Recipe(PlainRecipe):
 
     @torch.no_grad()
     def _validate(self, loader: DataLoader[Any]) -> Any:
+        """Compute a validation's batches, shared among the workers, and return the evaluation that has their totals."""
         (model,) = self.model_parts
         model.eval()
         evaluation = self._job.share(loader)
@@ -351,4 +357,5 @@ def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:
 
 
 def install() -> None:
+    """Make the construction of Automodel's recipe create the elastic one, where its config allows that."""
     PlainRecipe.__new__ = staticmethod(_new_recipe)

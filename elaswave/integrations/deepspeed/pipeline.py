@@ -77,6 +77,10 @@ class WithForward(nn.Module):
 
 
 def _build_layer(number: int, entry: Any) -> nn.Module:
+    """Return the module for entry `number` of a DeepSpeed pipeline, which is a layer spec, a module or a function.
+
+    Its dropout is keyed by sample, so that the masks don't depend on which worker computes it.
+    """
     if hasattr(entry, "typename"):
         module = entry.build()
     elif isinstance(entry, nn.Module):

@@ -47,6 +47,7 @@ def install(world: World) -> None:
     prepare_backend = state._prepare_backend
 
     def prepare_no_backend(self: Any, cpu: bool = False, sagemaker_dp: bool = False, backend: Any = None) -> Any:
+        """Choose the backend as Accelerate does, but not `MULTI_CPU`, for which it would create a process group."""
         chosen = prepare_backend(self, cpu, sagemaker_dp, backend)
         return (backend, DistributedType.NO) if chosen[1] is DistributedType.MULTI_CPU else chosen
 
@@ -119,10 +120,16 @@ class Operations:
         self._world = world
 
     def as_function(self, name: str) -> Callable[..., Any]:
+        """Return the method `name` as a plain function that can replace Accelerate's function of that name."""
         method = getattr(self, name)
         return wraps(getattr(operations, name))(lambda *arguments, **options: method(*arguments, **options))
 
     def gather(self, tensor: Any) -> Any:
+        """Concatenate the tensors of all ranks, for each tensor in a nested structure.
+
+        In an epoch's last step, where batches may differ in size, each part gets as many rows as this rank's.
+        """
+
         def gather_one(part: torch.Tensor) -> torch.Tensor:
             parts = self._world.gather("accelerator.gather", part.detach())
             if self._world.may_have_smaller_batch and part.numel():

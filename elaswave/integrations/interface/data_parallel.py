@@ -33,6 +33,7 @@ def world_changes(workers: int) -> list[str]:
 
 
 def refuse_split_by_node(loader: Any) -> None:
+    """Raise NotElastic if `split_dataset_by_node` has divided the loader's data set among several processes."""
     if getattr(getattr(loader.dataset, "_distributed", None), "world_size", 1) > 1:
         reason = "gives each process other samples"
         remedy = "leave it out, as elaswave shares out the batches"
@@ -69,6 +70,10 @@ def limit_by_samples(loader: Any, workers: int) -> int | None:
 
 
 def _limit(loader: Any, rounds: int, workers: int) -> int | None:
+    """Return the number of batches in `rounds` rounds of one batch per worker; None if that drops no batch.
+
+    Raises ConfigError if there is no round at all.
+    """
     if rounds * workers >= len(loader.batch_sampler):
         return None
     if not rounds:
@@ -133,6 +138,7 @@ def sampler_of_rank(own: DistributedSampler, rank: int, workers: int) -> Distrib
 
 
 def rounds_in(batches: int, workers: int) -> int:
+    """Return how many rounds, of one batch per worker, these batches make; the last round may be incomplete."""
     return math.ceil(batches / workers)
 
 

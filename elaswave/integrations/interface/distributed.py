@@ -64,6 +64,7 @@ class Distributed:
         self._world = world
 
     def install(self) -> None:
+        """Replace the functions of `torch.distributed`, also in modules that have already imported them."""
         DEFAULT_GROUP.check()
         replacements: dict[Callable[..., Any], Callable[..., Any]] = {dist.is_initialized: self._is_initialized()}
         for name in FUNCTIONS:
@@ -187,6 +188,10 @@ class Distributed:
         return self._world.reduce("dist.nn.all_reduce", tensor, reduction_of(op))
 
     def _gather(self, name: str, value: Any, count: int) -> list[Any]:
+        """Gather a value from all ranks; raise NotElastic if there aren't the `count` values that the caller expects.
+
+        That happens where each worker has all batches of an evaluation. A `count` of 0 accepts any number.
+        """
         values = self._world.gather(name, value)
         if count and len(values) != count:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)
@@ -203,6 +208,7 @@ def _replace(replacements: Mapping[Callable[..., Any], Callable[..., Any]]) -> N
 
 
 def _fill(outputs: Sequence[torch.Tensor], parts: Sequence[torch.Tensor]) -> None:
+    """Copy the gathered `parts` into the caller's `outputs`, repeating or cutting rows where their numbers differ."""
     for output, part in zip(outputs, parts, strict=False):
         output.detach().copy_(with_rows_of(output, part).reshape(output.shape))
 

@@ -71,6 +71,7 @@ def shares_folder_with_main(folder: Path) -> bool:
 
 
 def check_storable(call: str, value: Any) -> None:
+    """Raise NotElastic if the value given to the collective named `call` can't be sent without pickling."""
     if not states.is_storable(value):
         reason = f"can't send a {type(value).__name__}"
         remedy = "use tensors, arrays, numbers, strings, and lists and dicts of them"
@@ -103,9 +104,10 @@ def were_others_divided(loop: Loop) -> bool:
 
 
 def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
-    """Exchange a value among the workers of a training, and return the values by rank.
+    """Exchange the value of the collective named `call` among the workers of a training; return the values by rank.
 
-    Survivors repeat the exchange if a worker fails meanwhile. A replay takes the values from the journal.
+    Survivors repeat the exchange if a worker fails meanwhile, and ask `rank` again, as this worker's may have changed.
+    A replay takes the values from the journal. Returns None if they are unknown, or the step will be repeated.
     """
     replay = loop.replay
     workers = loop.workers
@@ -237,6 +239,10 @@ class BeforeTraining:
         return {rank: states.from_text(text, _device()) if text else [] for rank, text in texts.items()}
 
     def _text_of(self, call: str, value: Any) -> str:
+        """Encode a collective's value for its file, and raise NotElastic if it exceeds the size limit.
+
+        Once the ranks have divided an evaluation, one limit holds for all values together.
+        """
         if self._share_bytes_left is None:
             return _text_of(call, value, FILE_BYTES_MAX)
         check_storable(call, value)
@@ -283,9 +289,16 @@ class AfterTraining:
         self._divided_before = 0  # that training, if the ranks have divided an evaluation since the last one
 
     def begin_share(self, stay: Stay) -> None:
+        """Note that the ranks divide an evaluation, so that later collectives raise an error if a rank is missing."""
         self._divided_before = stay.training_index
 
     def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
+        """Exchange the value of the collective named `call` after a training, and return the values by rank.
+
+        `stay` is this worker's membership between trainings. A worker that has started since the training reads the
+        values that rank 0 has left in the run folder, and gets None if there are none. Raises ConfigError if a rank has
+        failed whose share of an evaluation is needed.
+        """
         self._counts[stay.training_index] += 1
         number = self._counts[stay.training_index]
         folder = arrival.first_folder()

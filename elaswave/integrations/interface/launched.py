@@ -90,7 +90,11 @@ def has_launcher() -> bool:
 
 
 def hide_launcher() -> None:
-    """Make this process look as if it had no launcher: its script is elastic, and doesn't keep its processes."""
+    """Hide torchrun's variables and the other workers' GPUs, so that frameworks create no process group.
+
+    The script still sees `RANK` and `WORLD_SIZE`, and `world` answers its collectives. Adapters call this for a script
+    that is elastic, and so doesn't keep its own processes. Further calls change nothing.
+    """
     global device_index, is_hiding_deferred, _is_size_declared
     is_hiding_deferred = False
     if not has_launcher() and "WORLD_SIZE" not in os.environ and initial_workers() > 1:
@@ -127,6 +131,7 @@ def show_size(workers: int) -> None:
 
 
 def _install_world() -> None:
+    """Patch `torch.distributed` and Accelerate, once, so that `world` answers for size, rank and collectives."""
     global _is_world_installed
     if not _is_world_installed:
         _is_world_installed = True
@@ -200,10 +205,10 @@ def _take_unused_job(job: Job, seed: int | None) -> Job:
 
 
 def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
-    """Raise `difference` if an unedited script can still fall back to its own processes; otherwise warn.
+    """Raise `difference` if an unedited script can still fall back to its own processes; otherwise log it as a warning.
 
-    It says why the result may differ from the stock framework's. That is no reason to end a run, or to take it from its
-    checkpoint.
+    `difference` says why the result may differ from the stock framework's. That is no reason to end a run, so a run
+    that `is_resumed` from a checkpoint only gets the warning.
     """
     is_early = this_worker.may_fall_back and not (is_resumed or arrival.is_spare())
     if unedited_script and has_launcher() and is_early:
@@ -212,7 +217,10 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:
-    """Raise NotElastic if a training that has just ended did not take place in the job."""
+    """Raise NotElastic if a training that has just ended did not take place in the job, but in each worker alone.
+
+    `package` and `entry` name the framework and its class in the message.
+    """
     if not job.member.is_in_job:
         reason = "has trained in each worker alone, past the classes of elaswave"
         raise NotElastic(package, entry, reason, "look whether something is replaced in the script")
@@ -226,9 +234,9 @@ world = World(role)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
-    """Return the given job, or else join a new one and hold it open.
+    """Return the given job, or else join a new one and hold it open, as no `with` block of the script does that.
 
-    All workers end a held job together when their scripts end, or by `release_job`.
+    All workers end such a held job together when their scripts end, or by `release_job`.
     """
     global _held_job
     if job is None:
@@ -240,6 +248,7 @@ def hold_job(job: Job | None, seed: int | None) -> Job:
 
 
 def held_job() -> Job | None:
+    """Return the job that `hold_job` has joined and keeps open for the script, or None."""
     return _held_job
 
 
@@ -250,6 +259,10 @@ def release_job(job: Job) -> None:
 
 
 def _release_held_job() -> None:
+    """End the job that `hold_job` keeps open, as leaving its `with` block would.
+
+    This also runs as an exit hook, and then passes on the uncaught error that has ended the script, if any.
+    """
     global _held_job
     job, _held_job = _held_job, None
     if job is None:
@@ -316,9 +329,9 @@ _name_numbers = Counter[str]()
 
 
 def name_of_main_worker(own_name: str) -> str:
-    """Return the name that the main worker gives to a folder at this place in the script.
+    """Return the folder name that the main worker has chosen at this line of the script, in place of `own_name`.
 
-    Such a name may have the time in it. Within a training, this returns `own_name`.
+    A name with the time in it would otherwise differ between the workers. Within a training, this returns `own_name`.
     """
     run = current_run_folder()
     is_training = not successor.setup.is_running and current_stay() is None
@@ -366,10 +379,10 @@ def wait_for_everyone(_: Any) -> None:
 
 
 def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
-    """Let a framework's class tell a script that this process logs and writes, or not.
+    """Patch a framework's class `kind`, so that properties such as `is_main_process` are true on the main worker.
 
-    That is the main worker, whatever batch it computes. `roles` are the properties to replace, and `barriers` methods
-    that wait for other processes.
+    That holds whatever batch the worker computes. `roles` names these properties, and `barriers` has the replacements
+    for further attributes, mostly methods that wait for other processes.
     """
     for name in roles:
         setattr(kind, name, property(lambda _: role.claim_main_task()))

@@ -34,7 +34,10 @@ def _warn_once(package: str, version: str) -> None:
 
 
 def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:
-    """Yield a message for each overridden method that the framework lacks, or calls in another way than expected."""
+    """Yield a message for each method of our class `kind` that the framework's base lacks, or calls in another way.
+
+    `own_methods` are those that override nothing.
+    """
     our_bases = [base for base in kind.__mro__ if base.__module__.startswith("elaswave.")]
     their_bases = [base for base in kind.__mro__ if base not in our_bases]
     attributes = [attribute for base in our_bases for attribute in vars(base).values()]

@@ -50,7 +50,10 @@ class Role:
 
     @property
     def is_in_extra_batch(self) -> bool:
-        """Whether the script runs its lines once more, for an additional batch, and its changes will be put back."""
+        """Whether the script's loop body is running an extra time, such as for a failed worker's batch.
+
+        What it changes in the script's variables will be put back.
+        """
         return (loop := self._loop()) is not None and loop.script.will_put_back
 
     @property
@@ -105,6 +108,7 @@ class Role:
         return self._note_answer(is_main)
 
     def _note_answer(self, is_main: bool) -> bool:
+        """Tell the job's loop that the script has asked whether this is the main worker, and return `is_main`."""
         engine = None if (job := self._job()) is None else job.member.engine
         return engine.note_answer(is_main) if isinstance(engine, LoopEngine) else is_main
 

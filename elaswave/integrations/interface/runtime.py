@@ -96,11 +96,17 @@ class Runtime:
         loop.replayed.needs_batches &= replays_batches
 
     def follow_monitors(self, is_monitored: Callable[[str | None], bool]) -> None:
-        """Say by which logged metrics the framework steers its training; None stands for an unknown name."""
+        """Tell the job which logged metrics the framework acts on, as in early stopping: those must not lack a rank.
+
+        `is_monitored` gets a metric's name, or None for an unknown name.
+        """
         self._loop.ranks.steering.is_monitored = is_monitored
 
     def note_metric_object(self, name: str) -> None:
-        """Say that the training logs an object under this name which gathers its own states, as in torchmetrics."""
+        """Tell the job that a metric object, as of torchmetrics, is logged under this name.
+
+        Such an object gathers its own states from the ranks, which matters if the framework acts on that metric.
+        """
         steering = self._loop.ranks.steering
         steering.monitors_metric_object |= steering.is_monitored(name)
 
@@ -158,9 +164,10 @@ class Runtime:
         return batches_of(self._loop, step)
 
     def count_first(self, step: Step, count_of: Callable[[Any], Any]) -> Mapping[int, Any]:
-        """Return a mapping from the number of each batch of a step to its JSON value of `count_of`.
+        """Let all workers learn a count for each batch of a step, such as its tokens, before they compute any.
 
-        The mapping is filled in before the first batch is computed.
+        Returns a mapping from each batch's number to its JSON value of `count_of`, which is filled in before the first
+        batch is computed.
         """
         return step._count_first(count_of)
 
@@ -186,9 +193,10 @@ class Runtime:
                 parameter.grad.mul_(factor)
 
     def evaluate_once(self, evaluate: Callable[[], list[Any]], bytes_max: int) -> list[Any] | None:
-        """Run `evaluate`, record its result in the journal, and return it.
+        """Run `evaluate`, record its result in the journal for new workers, and return it.
 
-        A replay takes the result from the journal instead, and gets None if the journal has none.
+        A new worker's replay takes the result from there instead, and gets None if the journal has none. Of a result
+        larger than `bytes_max`, only the shapes are recorded.
         """
         replay = self._loop.replay
         if replay.is_following:
@@ -291,7 +299,10 @@ class Runtime:
         return self._member.recorder
 
     def deal_out(self, items: Sequence[Any]) -> list[Any]:
-        """Return this worker's share of the items among the present workers; at least one, if there is any."""
+        """Deal items, such as servers, out among the present workers, and return those of this worker.
+
+        Each worker gets at least one, if there is any.
+        """
         member = self._member
         return list(items[member.index % len(items) :: member.size] if items and member.size else items)
 

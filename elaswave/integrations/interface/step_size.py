@@ -58,9 +58,9 @@ class StoredRun:
         return self.workers * self.accumulation
 
     def fits(self, batches: int, *, drop_last: bool) -> bool:
-        """Return whether the run's loader may have had this many batches.
+        """Return whether the stored run agrees with a loader of this many batches, as a test of a guessed step size.
 
-        Some releases have dropped an incomplete round.
+        With `drop_last`, some releases have also dropped an incomplete round.
         """
         counts = (batches, batches - batches % self.workers) if drop_last else (batches,)
         return any(self._fits_epoch(self._limited(count)) for count in counts)
@@ -132,9 +132,14 @@ class StepSize:
     def resume(
         self, position: Any, kept: list[Any] | None, *, workers: int, accumulation: int, workers_now: int
     ) -> None:
-        """Adopt the step size of a checkpoint, unless the user has chosen another.
+        """Adopt the accumulation and batch size of a checkpoint, unless the user has chosen steps of another size.
 
-        All arguments but `workers_now` are the checkpoint's; see `StoredRun.position`.
+        Args:
+            position: the checkpoint's position in the data; see `StoredRun.position`.
+            kept: the batch size and accumulation that it has under `KEY`, if any.
+            workers: the world size of its run.
+            accumulation: the accumulation of its run.
+            workers_now: the world size of this run.
         """
         if corrections.saw_one_process(position, workers_now):
             self._older_run = StoredRun(position=position, workers=workers, accumulation=accumulation)
@@ -147,7 +152,11 @@ class StepSize:
     def loader_for(
         self, loader: DataLoader, find_planned_steps: Callable[[], int | None], limits: LoopLimits = WHOLE_EPOCH
     ) -> DataLoader:
-        """Return the training loader with the batch size of the run."""
+        """Return the training loader with the batch size that the resumed run has had.
+
+        For a checkpoint of an older release that size is inferred first, from the script's `limits` and, if need be,
+        from the length of that run, which `find_planned_steps` looks up.
+        """
         if (run := self._older_run) is not None:
             self._older_run = None
             self._derive(loader, replace(run, limits=limits), find_planned_steps)

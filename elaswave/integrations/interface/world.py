@@ -198,9 +198,10 @@ class World:
 
     @contextmanager
     def in_share(self) -> Iterator[None]:
-        """Note that the script loops over its share of an evaluation in this context.
+        """Note that the script loops over its rank's share of an evaluation in this context.
 
-        A smaller job sees all batches there, and needs no other rank's value.
+        Collectives there aren't checked for a missing rank: in a smaller job each worker sees all batches, and needs no
+        other rank's value.
         """
         self._is_in_share = True
         try:
@@ -237,7 +238,7 @@ class World:
 
     @property
     def stay(self) -> Stay | None:
-        """This worker's membership after a training, also if the script has joined the next one; None before."""
+        """This worker's membership in the job after a training, also once it has joined the next; None before."""
         job = self._role.job
         return current_stay() if job is None else job.member.stay
 
@@ -267,6 +268,10 @@ class World:
 
     @property
     def place(self) -> Place:
+        """The kind of place that the script is at, which decides its rank and how its collectives are served.
+
+        That is in code that sees a single process, in a batch, or outside of batches.
+        """
         if getattr(self._thread, "is_alone", False) or self.is_in_child or self.job_size == 1:
             return Place.ALONE
         if self._imitated is not None:
@@ -365,6 +370,7 @@ class World:
 
     @property
     def node_size(self) -> int:
+        """The number of ranks on this node, as the script sees it here: at most `size`."""
         return self.size if arrival.has_one_node() else min(self.size, int(hidden_variables["LOCAL_WORLD_SIZE"]))
 
     def claim_local_rank(self) -> int:
@@ -422,7 +428,10 @@ class World:
         return self._before.offer(call, parts, self._role.job)
 
     def barrier(self) -> None:
-        """Serve `torch.distributed.barrier`. In a batch it waits only for the main worker, as some may have more."""
+        """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
+
+        In a batch it waits only for the main worker, as the workers may have different numbers of batches.
+        """
         loop = self._loop
         if self._imitated is not None:
             self._imitated.gather("barrier", None)
@@ -456,7 +465,11 @@ class World:
             self._wait_for_workers()
 
     def _pass_barrier(self) -> bool:
-        """End the main worker's tasks, and return whether all have met: they do before a training, and as ranks."""
+        """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
+
+        They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
+        caller must wait for them, if it needs to.
+        """
         if self._imitated is not None:
             self._imitated.gather("barrier", None)
             return True
@@ -477,7 +490,7 @@ class World:
             main_tasks.meetings(stay).barrier()
 
     def _meets_real_ranks(self) -> bool:
-        """Wait for all ranks if they are real and outside of batches, and return whether they have met.
+        """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.
 
         Such a barrier also waits for a replacement that finishes a failed worker's work.
         """
@@ -549,7 +562,11 @@ class World:
         return [value if rank == own_rank else other for rank in range(self.size)]
 
     def review_call_of_workers(self, name: str) -> None:
-        """Do as `_review` for a collective in a sharded model's own group, which has only the remaining workers."""
+        """Check that the script may use a collective of a sharded model's process group after the job has shrunk.
+
+        That group has only the remaining workers, so the result lacks a rank. Warns or raises NotElastic; see
+        `_review`.
+        """
         loop = self._loop
         if loop is None or len(loop.workers.ids) >= self.job_size or loop.status.step_is_abandoned:
             return
@@ -557,7 +574,11 @@ class World:
             self._review(_describe_call(name, calling_frame()), (), is_true=False)
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Raise NotElastic if the script must not get a result that lacks a rank; see `Steering`."""
+        """Keep a collective's result from steering the training, as by an early stop, if it lacks a rank.
+
+        With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
+        warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
+        """
         loop = self._loop
         caller = calling_frame()
         if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and _is_framework(caller)):
@@ -595,7 +616,10 @@ class World:
         return self._before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; the values of present ranks stand in for the missing ones."""
+        """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
+
+        Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
+        """
         ranks = range(self.size)
         present = [values[rank] for rank in sorted(values)]
         knew_rank = self._knows_rank
@@ -693,6 +717,7 @@ def _is_relay(frame: FrameType) -> bool:
 
 
 def _relays_barrier(frame: FrameType) -> bool:
+    """Return whether a frame is a library's barrier function, which only passes its caller's barrier on."""
     return _is_relay(frame) and frame.f_code.co_name in ("barrier", "wait_for_everyone")
 
 

@@ -49,6 +49,11 @@ class _ModuleOfWrapper:
     """
 
     def __get__(self, model: Any, _: type | None = None) -> Any:
+        """Return a prepared model itself where code reads `model.module`, but not for `hasattr` or `getattr`.
+
+        A real submodule of that name wins. If the script reads that one, it falls back or gets a warning, as under DDP
+        it would have got the whole model.
+        """
         if model is None:
             raise AttributeError(NAME)
         submodule = model._modules.get(NAME)
@@ -86,6 +91,7 @@ def _is_forwarding(frame: FrameType) -> bool:
 
 @lru_cache(maxsize=256)
 def _reads_attribute(code: CodeType, offset: int) -> bool:
+    """Return whether the instruction at this offset reads `.module` directly, unlike `hasattr` or `getattr`."""
     instruction = next(instruction for instruction in dis.get_instructions(code) if instruction.offset == offset)
     return instruction.opname in ("LOAD_ATTR", "LOAD_METHOD") and instruction.argval == NAME
 

@@ -135,7 +135,10 @@ def _count_of(devices: Any) -> int:
 
 
 def _adapt_connector(connector: Any, kind: type) -> None:
-    """Adapt the arguments of a Trainer or Fabric: Lightning refuses more devices than one worker sees."""
+    """Patch the connector of a Trainer or Fabric, so that it gets an elastic strategy and the devices of one worker.
+
+    Lightning refuses more devices than one worker sees. `kind` is the elastic strategy's class for this connector.
+    """
     plain_init: Callable[..., None] = connector.__init__
 
     @wraps(plain_init)
@@ -172,7 +175,10 @@ def num_devices(trainer: Trainer) -> int:
 
 
 def _show_to_script(name: str, for_lightning: Callable[[Trainer], Any]) -> None:
-    """Make an attribute of the Trainer a property; see `BatchOptions.for_script`."""
+    """Make the Trainer's attribute `name` count batches for the script, while Lightning sees each step as one batch.
+
+    The script reads it from `BatchOptions.for_script`; Lightning gets `for_lightning(trainer)`.
+    """
 
     def read(trainer: Trainer) -> Any:
         options = trainer.strategy.options if isinstance(trainer.strategy, TrainerStrategy) else None

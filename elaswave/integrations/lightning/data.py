@@ -70,6 +70,7 @@ class BatchOptions:
 
     @property
     def loop_limits(self) -> LoopLimits:
+        """The script's limits on batches, epochs and steps, from which an older run's batch size is inferred."""
         trainer = self._trainer
         epochs = trainer.max_epochs if (trainer.max_epochs or -1) >= 0 else ENDLESS
         steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
@@ -121,6 +122,7 @@ class BatchOptions:
             fit.max_batches = self._steps
 
     def _show_batches_to_script(self) -> None:
+        """Let the script's optimizer hooks and its reads of the Trainer count batches, while Lightning counts steps."""
         fit = self._trainer.fit_loop
         self.for_script = {"accumulate_grad_batches": self.accumulate, "num_training_batches": fit.max_batches}
         optimization = fit.epoch_loop.automatic_optimization
@@ -149,6 +151,7 @@ class BatchOptions:
             trainer.val_check_batch = trainer.val_check_interval if rounds == self.accumulate else ENDLESS
 
     def restore(self) -> None:
+        """Give the Trainer back the options and methods that were replaced for `fit`."""
         vars(self._trainer.fit_loop).pop("setup_data", None)
         for name in ("_optimizer_step", "_optimizer_zero_grad"):
             vars(self._trainer.fit_loop.epoch_loop.automatic_optimization).pop(name, None)
@@ -205,6 +208,7 @@ class Epoch:
 
     @property
     def rounds(self) -> int:
+        """The number of batches per rank in an epoch; `ENDLESS` for a stream without a limit."""
         return ENDLESS if self._rounds is None else self._rounds
 
     @property

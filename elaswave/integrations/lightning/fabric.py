@@ -118,6 +118,7 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         return optimizer
 
     def setup_module_and_optimizers(self, module: Any, optimizers: Any, scheduler: Any = None) -> Any:
+        """Let the job keep module, optimizers and scheduler, and make the scheduler step only after a complete step."""
         module, optimizers, _ = super().setup_module_and_optimizers(module, optimizers)
         if scheduler is not None:
             self.__training.keep(scheduler)
@@ -141,6 +142,7 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         self.__asks_for_sampler = True
 
     def __share_of(self, loader: DataLoader, rank: int, ranks: int) -> "RankShare":
+        """Return a rank's part of an evaluation: all of a loader for which Fabric would add no distributed sampler."""
         is_divided = loader in self.__divided and not isinstance(loader.sampler, DistributedSampler)
         return RankShare(loader, rank, ranks if is_divided else 1)
 
@@ -176,12 +178,14 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         self.write_state(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
 
     def write_state(self, *args: Any, **more: Any) -> None:
+        """Write a checkpoint that has the job's position added already. The sharded strategy overrides this."""
         super().save_checkpoint(*args, **more)
 
     def read_state(self, *args: Any, **more: Any) -> dict[str, Any]:
         return super().load_checkpoint(*args, **more)
 
     def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
+        """Load a checkpoint, and before the first training loop also resume from the position that is stored in it."""
         self.__training.check_can_resume()
         checkpoint = self.read_state(*args, **more)
         if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not Runtime(self.job).has_entered:

@@ -43,7 +43,10 @@ def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
 
 
 def share_log_folders(loggers: Sequence[Any], *, is_main: bool) -> None:
-    """Let loggers have the folders of the first main worker: a script may name them by the time."""
+    """Give loggers the folders and versions that the first main worker's have, as a script may name them by the time.
+
+    With `is_main`, this worker stores its own for the others if none are stored yet.
+    """
     own_places = [
         {name: os.fspath(value) if isinstance(value, os.PathLike) else value for name, value in places}
         for places in ([item for item in vars(logger).items() if item[0] in LOGGER_PLACES] for logger in loggers)
@@ -92,6 +95,7 @@ class DirectRows:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
+        """Route each logger's `log_metrics` through `_log` in this context."""
         with ExitStack() as stack:
             for logger in self._trainer.loggers:
                 stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
@@ -107,6 +111,10 @@ class DirectRows:
             self._is_awaited = False
 
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
+        """Pass a row to a logger's original `plain_log`; the main worker flushes it, and the others keep a copy.
+
+        No copy is kept of a row of this worker's own batch, of an awaited one, or in a step that isn't logged.
+        """
         is_main = update_role()
         is_of_own_batch = self._trainer.lightning_module._current_fx_name == "training_step"
         if not (is_main or self._is_awaited or is_of_own_batch or self._is_unlogged()):
@@ -166,7 +174,8 @@ def _csv_rows(logger: Any) -> list[dict[str, str]]:
 def logged_names(trainer: Any) -> dict[str, Any]:
     """Return the names of the metrics that `self.log` has created in training and validation.
 
-    A metric is created when it is logged for the first time, and is in no checkpoint of the Trainer.
+    A metric is created when it is first logged, and is in no checkpoint of the Trainer. So a new worker gets it only by
+    replaying steps; see `structure` of `Runtime.follow_framework`.
     """
     loops = trainer.fit_loop.epoch_loop, trainer.fit_loop.epoch_loop.val_loop
     return {"the metrics of self.log": [[*loop._results] for loop in loops]}

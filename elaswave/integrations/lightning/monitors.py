@@ -34,7 +34,10 @@ def differing(by_rank: Sequence[Mapping[str, float]]) -> dict[str, list[float]]:
 
 
 def steering_metrics(trainer: Any) -> Callable[[str | None], bool]:
-    """Return the test for the metrics that a scheduler, an early stop or the script's own hooks may act on."""
+    """Return a function that tells whether a scheduler, an early stop or the script's hooks may act on a metric.
+
+    It takes the metric's name, or None for an unknown name.
+    """
     if any(map(_reads_metrics, [trainer.lightning_module, *trainer.callbacks])):
         return lambda _: True
     names = {config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau}
@@ -70,6 +73,7 @@ class Monitors:
 
     @contextmanager
     def installed(self, trainer: Any) -> Iterator[None]:
+        """Make the Trainer's `EarlyStopping` and `ModelCheckpoint` callbacks decide for all ranks in this context."""
         with ExitStack() as stack:
             for callback in trainer.callbacks:
                 if isinstance(callback, callbacks.EarlyStopping):

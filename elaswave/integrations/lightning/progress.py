@@ -40,6 +40,7 @@ class Progress:
         return self.counters() | {"checkpoint": self._reduced_checkpoint()}
 
     def counters(self) -> dict[str, Any]:
+        """Return the state of the fit loop and of the monitors; `inside` marks it as that of a running Trainer."""
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
         return {"inside": True, "loops": loops} | self._monitors.state()
@@ -148,6 +149,7 @@ class Progress:
 
 
 def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """Return a key that is equal for tensors that view the same memory alike, to find weights in a checkpoint."""
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 

@@ -40,6 +40,7 @@ class ValidationByRanks:
 
     @contextmanager
     def installed(self, trainer: Any) -> Iterator[None]:
+        """Make the Trainer validate and test for each rank in this context, and its callbacks decide for all."""
         with ExitStack() as stack:
             for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
                 # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.

@@ -88,6 +88,7 @@ class ShardedFabricStrategy(FabricStrategy):
         return super().setup_optimizer(optimizer)
 
     def write_state(self, path: Any, state: dict[str, Any], storage_options: Any = None, filter: Any = None) -> None:
+        """Write a checkpoint with all workers: a folder of shards if the strategy asks for it, or else one file."""
         if role.is_in_extra_batch:
             return
         owners = _owners_in(state) if self._asked.sharding.sharded_checkpoints else {}
@@ -100,6 +101,7 @@ class ShardedFabricStrategy(FabricStrategy):
             write_on_main(self.job, rest, write)
 
     def read_state(self, path: Any, state: Any = None, strict: bool = True, **more: Any) -> dict[str, Any]:
+        """Load a checkpoint, a file or a folder of shards, into `state`, and return the entries that weren't used."""
         if not Path(path).is_dir():
             return super().read_state(path, state, strict, **more)
         updates.finish(Path(path))
@@ -128,6 +130,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         self._checkpoint_folder: Path | None = None
 
     def setup_environment(self) -> None:
+        """Join the job and create its device mesh at the first `fit`, so that `configure_model` can use the mesh."""
         if self.trainer.state.fn == TrainerFn.FITTING and self.job is None:
             self.job = job_for_sharded_models(seed_of_lightning())
             self._mesh = self._asked.mesh(self.job, self.root_device)
@@ -138,6 +141,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         super().setup_environment()
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
+        """Serve a barrier, and skip the sanity check on a worker that has joined a running training."""
         super().barrier(name, *args, **more)
         if name == "run-stage" and self.trainer.state.fn == TrainerFn.FITTING and not self.runtime.has_begun_with_all:
             self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
@@ -146,6 +150,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         return _init_context(self.precision_plugin.tensor_init_context(), is_empty=bool(empty_init))
 
     def model_to_device(self) -> None:
+        """Shard the module onto the device, or before the first `fit` only move it; then load pending weights."""
         module = self.lightning_module
         if self._mesh is None:
             super().model_to_device()
@@ -186,6 +191,10 @@ class ShardedTrainerStrategy(TrainerStrategy):
     # -- checkpoints -------------------------------------------------------------------------------------------
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        """Write a checkpoint with all workers, as a folder of shards or as one file with the unsharded weights.
+
+        Within a validation by ranks, that waits until the validation's results are final.
+        """
         if self._mesh is None:
             super().save_checkpoint(checkpoint, filepath, storage_options)
         elif (validation := self.by_ranks.present) is not None:  # all workers write, and some may run further ranks
@@ -200,6 +209,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             write_on_main(self.job, checkpoint, write)
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
+        """Read a checkpoint; of a folder of shards only the metadata, as weights and optimizers follow later."""
         path = Path(checkpoint_path)
         self._checkpoint_folder = path if path.is_dir() else None
         if self._checkpoint_folder is None:
@@ -208,6 +218,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
         return super().load_checkpoint(path / METADATA_FILE, weights_only) | {WEIGHTS: {}, OPTIMIZERS: []}
 
     def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        """Defer loading a checkpoint's weights until `model_to_device` has sharded the model and given it memory."""
         module = self.lightning_module
         if self._checkpoint_folder is None:
             self._load_weights = partial(super().load_model_state_dict, checkpoint, strict)
@@ -228,6 +239,7 @@ class RepeatingStepLoader(StepLoader):
     """A `StepLoader` that puts the Trainer back to where a step began, if the job offers that step again."""
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
+        """Begin as `StepLoader` does, and let the fit loop end through `_end_fit`, which may repeat the last steps."""
         super().begin(steps, progress)
         self._number_of_first = self._first_step and self._first_step.number
         self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()  # of the last two steps, by number
@@ -235,6 +247,10 @@ class RepeatingStepLoader(StepLoader):
         fit.on_run_end = partial(self._end_fit, fit)
 
     def _take_step(self) -> Step | None:
+        """Return the job's next step, and snapshot the Trainer in case a failure undoes that step.
+
+        If the job offers a step again, the Trainer is first restored from that step's snapshot.
+        """
         step = super()._take_step()
         if step is None:
             return None
@@ -287,6 +303,7 @@ class RepeatingStepLoader(StepLoader):
         fit.on_run_end()
 
     def _step_behind_last(self) -> Step | None:
+        """Ask the job for a step after the Trainer's last; it may offer again a step that a failure has undone."""
         ShardedRuntime(self._strategy.job).note_last_step()
         return next(self._steps, None)
 
@@ -317,6 +334,7 @@ def _gather_weights_for(module: Any, name: str) -> None:
 
 
 def _owners_in(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the modules and optimizers in a Fabric checkpoint's state, which are saved and loaded by shard."""
     return {key: value for key, value in state.items() if isinstance(value, torch.nn.Module | torch.optim.Optimizer)}
 
 
@@ -329,7 +347,11 @@ def _model_among(owners: Owners) -> torch.nn.Module:
 
 
 def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners, rest: Mapping[str, Any]) -> None:
-    """Write a sharded checkpoint in Lightning's layout, and move its files into place when all are complete."""
+    """Write a sharded checkpoint in Lightning's layout, and move its files into place when all are complete.
+
+    `owners` are the modules and optimizers to save by shard, by key, and `rest` goes into the metadata file. All
+    workers call this.
+    """
     folder = folder.resolve()
     name = f"{updates.UNFINISHED_PREFIX}{zlib.crc32(os.fsencode(folder.name)):08x}"
     is_beside = not folder.is_mount() and storage.renames(folder.parent)

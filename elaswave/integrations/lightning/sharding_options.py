@@ -52,6 +52,7 @@ class ShardingStrategy:
         keep_weights_in_files(self.sharding)
 
     def mesh(self, job: Job, device: torch.device) -> DeviceMesh:
+        """Return the job's device mesh; if the script shards by itself, in the form of `ModelParallelStrategy`."""
         mesh = mesh_of(job, self.sharding, device)
         if not self.is_by_script:
             return mesh
@@ -107,6 +108,7 @@ def read_strategy(strategy: Any, precision: Any) -> ShardingStrategy:
 
 
 def _read_fsdp_strategy(strategy: Any) -> ShardingStrategy:
+    """Translate the options of a Trainer's or Fabric's `FSDPStrategy` into the sharding that the job carries out."""
     options = dict(strategy.kwargs if isinstance(strategy, of_trainer.FSDPStrategy) else strategy._fsdp_kwargs)
     policy = options.pop("auto_wrap_policy", None)
     if isinstance(options.get("device_mesh"), tuple):
@@ -127,6 +129,7 @@ def _read_fsdp_strategy(strategy: Any) -> ShardingStrategy:
 
 
 def _read_recomputed(auto_wrap_policy: Any = None, check_fn: Any = None) -> fsdp1.WrapPolicy | None:
+    """Return the policy that selects modules for activation checkpointing, from a strategy's options; None for none."""
     if check_fn is not None:
         return lambda _: check_fn
     return auto_wrap_policy and fsdp1.wrap_policy_of(auto_wrap_policy)

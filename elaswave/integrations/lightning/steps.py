@@ -38,6 +38,7 @@ class StepLoader:
         return self.loader.dataset
 
     def __len__(self) -> int:
+        """Return the number of steps in an epoch; to the script and before the training, a rank's number of batches."""
         options = self._strategy.options
         shows_batches = options.shows_batches or (options.for_script and is_script_calling())
         return self.epoch.rounds if shows_batches else self.epoch.steps
@@ -49,6 +50,7 @@ class StepLoader:
         self._first_step = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield this worker's first batch of each step of one epoch; the strategy computes the step's other batches."""
         if self._first_step is None:
             self._strategy.end_epoch()
         assert self._progress is not None
@@ -62,6 +64,7 @@ class StepLoader:
                 return
 
     def _take_step(self) -> Step | None:
+        """Return the job's next step, or None, and give the Trainer the counters of a state that was just loaded."""
         assert self._progress is not None
         step = self._first_step or next(self._steps, None)
         self._first_step = None
@@ -70,6 +73,7 @@ class StepLoader:
         return step
 
     def compare_weights(self) -> None:
+        """Check that all workers have the same weights in their callbacks, if this is a place that all come to."""
         if self._progress is not None and self._strategy.runtime.is_between_batches:
             self._progress.compare_weights(self._strategy.job)
 
@@ -87,6 +91,7 @@ class StepLoader:
         self._steps = iter(())
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the job's position, step size and monitors, which Lightning stores as its loader's state."""
         sizes = {"workers": self._strategy.workers, "accumulate": self._strategy.options.accumulate}
         monitors = self._strategy.by_ranks.monitors.state()
         return sizes | {step_size.KEY: self._strategy.step_size.kept} | self._strategy.runtime.state() | monitors

@@ -215,6 +215,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return device_of(self.accelerator)
 
     def setup_environment(self) -> None:
+        """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
         self.trainer._logger_connector.log_metrics = self.__log_metrics
@@ -323,6 +324,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         super().setup(trainer)
 
     def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
+        """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
+
+        `saved` is what `StepLoader.state_dict` has stored in the `checkpoint`.
+        """
         position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
         ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
         position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
@@ -347,7 +352,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             self.__enter_job()
 
     def __enter_job(self) -> None:
-        """Enter the job. A new worker then has the state of the others, and continues where they are."""
+        """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
+
+        A new worker then has the state of the others, and continues where they are.
+        """
         trainer = self.trainer
         fit = self.trainer.fit_loop
         job = self.job
@@ -403,6 +411,10 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return loaders[0]
 
     def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
+        """Begin a loop of the job over the loader's data, and wait for its first step together with the other workers.
+
+        `extent` has the arguments of `Job.steps` that say where the loop begins and how long it is.
+        """
         trainer = self.trainer
         progress = self.__progress
         batches_per_step = self.options.accumulate * self.workers
@@ -434,11 +446,15 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             self.__begin_loop(loader, epochs=1, epoch=self.trainer.fit_loop.epoch_progress.current.processed)
 
     def __after_handover(self, progress: Progress) -> None:
+        """Restore the Trainer's counters and start logging, once this worker has a failed main worker's state."""
         progress.resume()
         update_role()
 
     def __resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
-        """Continue after the last batch of a checkpoint; see `Runtime.resume`."""
+        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `Runtime.resume`.
+
+        `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
+        """
         accumulate = self.options.accumulate
         if (before := saved.get("accumulate", accumulate)) != accumulate:
             reason = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
@@ -466,9 +482,11 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         self.__evaluation.close()
 
     def free_device(self) -> None:
+        """Run Lightning's own teardown, which moves the module to the CPU. The sharded strategy overrides this."""
         super().teardown()
 
     def teardown(self) -> None:
+        """Undo the changes to the Trainer, and after `fit` end the job if this strategy has joined it."""
         self.free_device()
         self.__limits.close()
         if not self.__is_fitting or self.job is None:
@@ -483,6 +501,11 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             self.job.__exit__(type(error) if error else None, error, None)
 
     def process_dataloader(self, dataloader: Any) -> Any:
+        """Return the loader that the Trainer iterates over: a `StepLoader` for the training.
+
+        An evaluation gets this rank's share, or a loader whose forward passes the workers share, where either is
+        possible.
+        """
         if self.__is_fitting and self.trainer.training:
             return StepLoader(self, dataloader)
         if self.__evaluates_by_ranks and not self.trainer.predicting:
@@ -525,6 +548,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             return super().validation_step(batch, *args, **more)
 
     def training_step(self, *args: Any, **more: Any) -> Any:
+        """Call the module's `training_step` with this worker's present batch, and the index it would have under DDP."""
         if self.__further_batch is not NO_BATCH:  # the Trainer knows only the first batch of a step
             args = (self.__further_batch, *args[1:])
         if len(args) > 1:
@@ -535,6 +559,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         return super().training_step(*args, **more)
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
+        """Run the backward pass, with the loss scaled down in an epoch's shorter last step, as it is under DDP."""
         factor = data_parallel.share_of_full_step(len(self.__step.batches), self.workers, self.options.accumulate)
         return super().backward(closure_loss if factor == 1.0 else closure_loss * factor, *args, **more)
 
@@ -605,6 +630,11 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         self.__write_on_main(lambda: self.checkpoint_io.remove_checkpoint(filepath))
 
     def __write_on_main(self, write: Any) -> None:
+        """Call `write`, which saves or removes a checkpoint, on the main worker, unless another job has the folder.
+
+        Within a validation by ranks, the call is deferred if the metrics may not be final.
+        """
+
         @wraps(write)
         def write_as_owner() -> None:
             if self.job is not None:

@@ -36,6 +36,7 @@ class RankLoaders:
         return self._made[rank]
 
     def _make(self, rank: int) -> DataLoader:
+        """Create a rank's loader, with the script's `DistributedSampler` set to that rank, or else with Lightning's."""
         given = self.given
         sampler = given.sampler
         if not isinstance(sampler, DistributedSampler):

@@ -121,6 +121,7 @@ class Validation:
     # -- a `Round` ---------------------------------------------------------------------------------------------
 
     def mark(self) -> Callable[[], None]:
+        """Return a function that undoes later runs of the validation. `_begin` calls the first such function."""
         undo = _mark(self._evaluation_loop, self.deferred)
         self._return_to_start = self._return_to_start or undo
         return undo
@@ -160,6 +161,10 @@ class Validation:
             world.tell(UNDIVIDED)
 
     def _run(self, rank: int) -> Logged:
+        """Run Lightning's evaluation loop over a rank's data, and return what it has logged.
+
+        The rows for the loggers are collected, and not written yet.
+        """
         loop = self._evaluation_loop
         connector = self._trainer._logger_connector
         rows = list[Any]()
@@ -171,6 +176,7 @@ class Validation:
 
     @contextmanager
     def _with_loaders_of(self, rank: int) -> Iterator[None]:
+        """Give the evaluation loop a rank's loaders in this context, and skip the hooks that run once for all ranks."""
         loop = self._evaluation_loop
         combined = copy.copy(loop._combined_loader)
         combined.flattened = [loader_of_rank(loader, rank) for loader in combined.flattened]
@@ -181,6 +187,7 @@ class Validation:
             yield
 
     def _end_batch(self) -> None:
+        """End a batch as the loop does, and report progress, so that waiting workers don't take this one for hung."""
         loop = self._evaluation_loop
         type(loop).on_iteration_done(loop)
         if self.rounds is not None:
@@ -218,7 +225,10 @@ def _version_of(tensor: torch.Tensor) -> int:
 
 
 def _samples_of_weights(module: nn.Module) -> list[tuple[nn.Parameter, torch.Tensor]]:
-    """Return each trained weight with a copy of its first element, as a copy of all elements would not fit."""
+    """Return each trained weight with a copy of its first element, to tell later whether a validation has swapped them.
+
+    A copy of all elements would not fit.
+    """
     weights = (weight for weight in module.parameters() if type(weight) is nn.Parameter and weight.requires_grad)
     return [(weight, _first_of(weight).clone()) for weight in weights if weight.numel() and not weight.is_meta]
 
@@ -238,7 +248,10 @@ def _check_same_weights(samples: Sequence[tuple[nn.Parameter, torch.Tensor]]) ->
 
 
 def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
-    """Return a function that puts back the script's objects, and what Lightning has counted and logged."""
+    """Snapshot the script's objects and what Lightning has counted and logged; return a function that restores them.
+
+    The evaluation `loop` can then run again, for another rank. `deferred` is the validation's list of pending writes.
+    """
     trainer = loop.trainer
     module = trainer.lightning_module
     callbacks = [vars(callback) for callback in trainer.callbacks if not _is_of_lightning(callback)]

@@ -49,11 +49,13 @@ class DividedPrediction:
         self._ranks = world.ranks_present("Trainer.predict")
 
     def sampler_for(self, loader: DataLoader, shuffle: bool, mode: RunningStage | None = None) -> Any:
+        """Return the sampler for this worker's part of the data, in place of Lightning's `_resolve_sampler`."""
         if isinstance(loader.dataset, IterableDataset) or isinstance(loader.sampler, DistributedSampler):
             return loader.sampler
         index = self._ranks.index(world.rank) if world.rank in self._ranks else 0
         return _get_distributed_sampler(loader, shuffle, 0, mode=mode, num_replicas=len(self._ranks), rank=index)
 
     def check_complete(self) -> None:
+        """Raise ConfigError if a worker has failed during the prediction, so that its part is missing. Collective."""
         if len(world.ranks_present("Trainer.predict")) < len(self._ranks):
             raise ConfigError("Trainer.predict", "incomplete", "a worker has failed with its part; predict again")

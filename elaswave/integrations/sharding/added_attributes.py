@@ -11,6 +11,8 @@ NOT_OFFERED = ("needs DeepSpeed's own engine", "see docs/deepspeed.md for what w
 
 @dataclass(frozen=True, eq=False)
 class _Attribute:
+    """A descriptor whose value is `value_of(instance)`, and which only the instances in `owners` have."""
+
     name: str
     owners: Container[Any]
     value_of: Callable[[Any], Any]

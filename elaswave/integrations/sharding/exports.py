@@ -124,6 +124,10 @@ def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **opt
 
 
 def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> Any:
+    """Call PEFT's `merge_and_unload` on a model's shards, and not on gathered copies, which would be discarded.
+
+    All workers must call this, unless the script has gathered the parameters.
+    """
     if not all(is_gathered(parameter) for parameter in model.parameters() if isinstance(parameter, DTensor)):
         _check_all_call(job, "merge_and_unload")
     _reshard(job)

@@ -120,6 +120,7 @@ def refuse_groups(options: Mapping[str, Any]) -> None:
 
 
 def _read_wrapping(keys: Keys) -> dict[str, Any]:
+    """Return the fields of `Sharding` that say which modules are gathered one at a time, and which stay unsharded."""
     policy = keys.take("auto_wrap_policy", default=Wrapping.BLOCKS.value)
     policies = [wrapping.value for wrapping in Wrapping]
     if str(policy).lower() not in policies:
@@ -139,6 +140,7 @@ def _read_wrapping(keys: Keys) -> dict[str, Any]:
 
 
 def _read_precision(keys: Keys) -> bool | None:
+    """Return whether the options ask for bfloat16; None if they name no precision. Any but fp32 and bf16 is refused."""
     policy = keys.take("mixed_precision_policy")
     if policy not in (None, "bf16", "fp32"):
         raise keys.refusal("mixed_precision_policy", policy, *FP16_REFUSAL)

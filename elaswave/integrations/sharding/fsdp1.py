@@ -37,6 +37,7 @@ def wrap_policy_of(policy: Any) -> WrapPolicy:
 
 
 def _without_options(options_by_module: dict[nn.Module, dict[str, Any]]) -> set[nn.Module]:
+    """Return the modules that a wrap policy has chosen; raise NotElastic if it gives one of them options of its own."""
     for module, options in options_by_module.items():
         if options:
             reason = f"gives {type(module).__name__} options of its own"

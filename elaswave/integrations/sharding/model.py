@@ -255,6 +255,7 @@ def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh
 
 
 def _can_be_sharded(parameter: nn.Parameter, sharding: Sharding) -> bool:
+    """Return whether FSDP2 can shard a parameter: no scalar, no integers, and no packed weight that it would cast."""
     if hasattr(parameter, "quant_state"):  # 4 bits of bitsandbytes, packed into any type, which must not be converted
         return not (sharding.bf16 and parameter.dtype in (torch.float32, torch.float16))
     return parameter.ndim > 0 and parameter.is_floating_point()
@@ -266,5 +267,6 @@ def recompute_activations(module: nn.Module, *, is_offloaded: bool = False) -> N
 
 
 def _recomputed(forward: Callable[..., Any], is_offloaded: bool, /, *args: Any, **options: Any) -> Any:
+    """Call `forward` with activation checkpointing; with `is_offloaded`, the saved tensors go to host memory."""
     with torch.autograd.graph.save_on_cpu(pin_memory=True) if is_offloaded else nullcontext():
         return checkpoint(partial(forward, **options), *args, use_reentrant=False)

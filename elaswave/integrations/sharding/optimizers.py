@@ -32,6 +32,7 @@ class _Warmup:
         return max(2, self.warmup_num_steps)
 
     def warmed_share(self, iteration: int) -> float:
+        """Return how far the learning rate has risen at an iteration of the warm-up, from 0 to 1."""
         if self.warmup_type == "linear":
             return max(0, iteration) / self.warmup_end
         return 1.0 / math.log(self.warmup_end) * math.log(max(0, iteration) + 1)

@@ -40,6 +40,7 @@ def skip_overflows(optimizer: Any, job: Job, sharding: Sharding) -> None:
 
 
 def _has_overflow(optimizer: Any, job: Job) -> bool:
+    """Return whether a gradient of the present step is infinite or NaN. With exact sums, the step knows already."""
     step = loop_of(job).present_step
     if job.member.is_exact or step is None:
         return step is not None and not step.has_finite_gradients

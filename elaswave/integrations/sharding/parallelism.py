@@ -27,7 +27,10 @@ PARALLELISM_CONFIG = Patch(
 
 
 def grid_for(groups: Groups, workers: int) -> Grid:
-    """Return the grid for the present workers, which may be fewer or more than the script's world size."""
+    """Return how the present workers, which may be fewer or more than at the start, form replicas, shards and groups.
+
+    Raises NotElastic if the script's degrees of parallelism don't fit the world size, or these workers.
+    """
     degrees = f"tp_size={groups.tensor}, cp_size={groups.context}"
     if groups.world_size != launched.initial_workers():
         reason = f"needs {groups.world_size} processes with its data parallelism, and has {launched.initial_workers()}"

@@ -161,6 +161,7 @@ def _set_data(parameter: nn.Parameter, value: torch.Tensor) -> None:
 
 
 def _replace_conversions(name: str) -> None:
+    """Patch the weight converters in transformers' module `name`, once it is imported, to move results to files."""
     if CONVERTED_WEIGHTS.problem():
         return
     for kind in (sys.modules[name].WeightRenaming, sys.modules[name].WeightConverter):
@@ -168,6 +169,11 @@ def _replace_conversions(name: str) -> None:
 
 
 def _storing_results(convert: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap transformers' `convert`, so that each weight that it makes while loading or saving is moved to a file.
+
+    A process then doesn't hold all converted weights in its memory.
+    """
+
     @wraps(convert)
     def convert_and_store(*arguments: Any, **options: Any) -> Any:
         results = convert(*arguments, **options)

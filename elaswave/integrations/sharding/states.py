@@ -76,6 +76,10 @@ def accept_whole_state(owner: nn.Module | Optimizer) -> None:
 
 
 def _shard_weights(model: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+    """Replace the unsharded weights in a `state` that a model is about to load by this worker's local shards.
+
+    With ZeRO-1 and 2, a value that is more precise than its parameter also goes to the master weight.
+    """
     for name, parameter in model.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if name not in state:
             continue
@@ -86,6 +90,7 @@ def _shard_weights(model: nn.Module, state: dict[str, Any], prefix: str, *_: Any
 
 
 def _shard_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
+    """Replace the unsharded tensors in a `state` that an optimizer is about to load by this worker's local shards."""
     keys, parameters = (
         chain.from_iterable(group["params"] for group in groups)
         for groups in (state["param_groups"], optimizer.param_groups)

@@ -117,6 +117,10 @@ def sharding_for(model: Any, asked: Sharding | None) -> Sharding | None:
 
 
 def _check_model(model: Any, part: Any) -> None:
+    """Raise NotElastic if a tensor-parallel model is wrapped, has adapters, is quantized, or has a refused style.
+
+    `part` is the module within `model` that was loaded with tensor parallelism.
+    """
     why = ""
     if part is not model or getattr(model, "_hf_peft_config_loaded", False):
         why = "has adapters, or lies within another module"

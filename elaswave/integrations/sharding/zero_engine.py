@@ -115,6 +115,10 @@ class ZeroEngine:
         return weights or None
 
     def _consolidate(self, use: Callable[[dict[str, Any]], None], with_frozen: bool) -> None:
+        """Gather ZeRO-3's weights with all workers, and call `use` with them on the main one.
+
+        Frozen parameters are included only `with_frozen`. Raises ValueError below stage 3.
+        """
         if self._zero.stage < 3:
             raise ValueError("only ZeRO-3 has weights to consolidate; use the model's state_dict()")
         self._use_weights_on_main(use, with_frozen=with_frozen)
@@ -152,6 +156,7 @@ class _NotOffered(NotElastic, AttributeError):
 
 @cache
 def _install() -> None:
+    """Give `nn.Module` the methods of DeepSpeed's engine, once; only models that have a `ZeroEngine` show them."""
     ZERO_ENGINE.check()
     for name in OF_PREPARED_MODELS:
         add_attribute(nn.Module, name, _engines, partial(_of_engine, name))
@@ -162,4 +167,5 @@ def _of_engine(name: str, model: nn.Module) -> Any:
 
 
 def show_distributed_type(accelerator: Any) -> None:
+    """Make an accelerator's `distributed_type` be `DEEPSPEED` for the script's own code, but not for libraries."""
     show_plugins(accelerator, distributed_type=distributed_type_for_script(lambda _: DistributedType.DEEPSPEED))

@@ -53,6 +53,10 @@ def _watch_import() -> None:
 
 
 def _replace_functions(name: str) -> None:
+    """Patch DeepSpeed, once it is imported as `name`, so that the job serves `GatheredParameters` and `comm`.
+
+    An engine or a `zero.Init` of the script's own is refused.
+    """
     ZERO_FUNCTIONS.check()
     deepspeed: Any = sys.modules[name]
     context = deepspeed.zero.GatheredParameters
@@ -81,6 +85,7 @@ def _remember(
 
 
 def _enter(self: Any) -> None:
+    """Replace `GatheredParameters.__enter__`: gather the parameters that `_remember` has kept."""
     self.context = _gathering(self.params, self.src_rank) if self.params else nullcontext()
     self.context.__enter__()
 
@@ -88,8 +93,6 @@ def _enter(self: Any) -> None:
 @contextmanager
 def _gathering(parameters: list[torch.nn.Parameter], modifier_rank: int | None) -> Iterator[None]:
     """Show parameters unsharded in this context; afterwards all workers keep what `modifier_rank` has changed.
-
-    Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
 
     Raises NotElastic for sharded parameters outside of the training, and within it for a modifier other than rank 0.
     """

@@ -81,6 +81,7 @@ class Accessors:
         raise ValueError(f"the optimizer has no {key} for this parameter yet")
 
     def _gradient(self, parameter: nn.Parameter) -> Any:
+        """Return the gradient that the optimizer will use for a parameter; raise NotElastic within a batch."""
         if self.engine is not None and self.engine.loop.status.is_computing:
             reason = "no worker has the gradient before all batches of the step are done"
             remedy = "use it behind them, as in on_pre_optimizer_step"
@@ -129,6 +130,7 @@ class Accessors:
         self.flat_shard(self._gradient(parameter)).copy_(value.detach().flatten())
 
     def flat_shard(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return a flat view of this worker's local shard of a tensor, and tell the engine that the script has it."""
         shard = own_rows(tensor).view(-1)
         if self.engine is not None:
             self.engine.script_tensors.note_shard(shard)
@@ -136,6 +138,7 @@ class Accessors:
 
 
 def _whole(tensor: Any) -> torch.Tensor | None:
+    """Return an unsharded float32 copy of a tensor, or None for None. For a sharded tensor this is a collective."""
     if tensor is None:
         return None
     whole = cast(DTensor, tensor.detach()).full_tensor() if isinstance(tensor, DTensor) else tensor.detach()
@@ -143,6 +146,7 @@ def _whole(tensor: Any) -> torch.Tensor | None:
 
 
 def _set_whole(tensor: Any, value: torch.Tensor) -> None:
+    """Copy an unsharded `value` into a tensor; a sharded tensor takes only this worker's local shard of it."""
     if tensor is None:
         raise ValueError("a gradient can be set only between the backward pass and the optimizer's step")
     whole = value.detach().reshape(tensor.shape)
@@ -168,6 +172,7 @@ def _status(parameter: nn.Parameter) -> Any:
 
 
 def _setter(method: Callable[..., None], parameter: nn.Parameter) -> Callable[..., None]:
+    """Bind a setter of `Accessors` to a parameter, so that DeepSpeed can call it with a value and an optional key."""
     return lambda value, *key: method(_accessors[parameter], value, parameter, *key)
 
 
@@ -199,6 +204,10 @@ OF_PARTITIONED: dict[str, Callable[[Any], Any]] = {
 
 @cache
 def _install() -> None:
+    """Give `Parameter` and `DTensor` DeepSpeed's attributes, once, and replace the pickling of a `DTensor`.
+
+    Only the parameters given to `show_parameters` show these attributes.
+    """
     ZERO_PARAMETERS.check()
     for name, value_of in OF_ALL_STAGES.items():
         add_attribute(nn.Parameter, name, _accessors, value_of)
@@ -210,9 +219,7 @@ def _install() -> None:
 def _reduce(tensor: DTensor, protocol: int) -> Any:
     """Pickle a DTensor: a gathered weight in full, and while a job runs, a sharded weight as an empty tensor.
 
-    An entry of the optimizer's state becomes its local shard. Both kinds of shard give a warning, once.
-
-    The last two give a warning, once.
+    An entry of the optimizer's state is pickled with only its local shard. Both kinds of shard give a warning, once.
     """
     if is_gathered(tensor):
         return tensor.detach().__reduce_ex__(protocol)

@@ -53,7 +53,10 @@ class Checkpoints:
         self._forget_weights()
 
     def start(self, step: int, batches_per_step: int) -> int | dict[str, Any]:
-        """Set the stream to what was loaded, which has ended with some step; returns `after` for `Job.steps`."""
+        """Set the data stream to continue after the loaded `step`, and return the argument `after` for `Job.steps`.
+
+        That is the job's position if the checkpoint has one, and otherwise the step.
+        """
         position = self._position if self._position and self._position["step"] == step else None
         if position and position.pop(EXPERTS, 1) != self._experts and starts_as_main():
             log.info(NOW_DIVIDED)

@@ -94,7 +94,11 @@ class RankStream(Stream, IterableDataset):
         raise NotImplementedError("its batches are read by number")
 
     def get(self, position: BatchPosition) -> Any:
-        """Return the batch at a position; None behind the end of its loader's data."""
+        """Return the batch at a position; None behind the end of its loader's data.
+
+        Every few steps this also queues that loader's state for the other workers, which read on from it after a
+        failure.
+        """
         if position not in self._batches:
             began_s = SYSTEM.monotonic()
             count, rank = divmod(position[1], self.num_loaders)
@@ -109,7 +113,10 @@ class RankStream(Stream, IterableDataset):
         return self._batches[position]
 
     def _offer(self, rank: int, count: int, text: str) -> None:
-        """Queue a loader's state for the next reports, unless it is too large to share; then warn once."""
+        """Queue a loader's state for the next reports, unless it is too large to share; then warn once.
+
+        `text` is the state of the loader of `rank` after `count` batches.
+        """
         limit = max(REPORT_BYTES_MAX, SHARED_BYTES_MAX // self.num_loaders)
         if len(text) <= limit:
             self._unsent[str(rank)] = Piece(count, zlib.crc32(text.encode()), 0, text, is_last=True)
@@ -182,13 +189,20 @@ class RankStream(Stream, IterableDataset):
         }
 
     def _received_of(self, rank: str, piece: Piece) -> str | None:
-        """Return what all workers have of this piece's text; None if that is complete, or another has overtaken it."""
+        """Return the beginning of a loader's state that all workers have received, given any `piece` of that state.
+
+        Returns None if nothing more of it is needed: it has arrived completely, or another state has overtaken it.
+        """
         count, checksum, text = self.bookmarks.get(_partial_key(rank), (self._bookmark_of(int(rank))[0], None, ""))
         if (count, checksum) == (piece.batches_read, piece.checksum):
             return text
         return "" if piece.batches_read > count else None
 
     def _add_piece(self, rank: str, piece: Piece) -> None:
+        """Append a reported piece to what has arrived of a loader's state; the last one makes it the rank's bookmark.
+
+        A piece that doesn't continue that text is ignored.
+        """
         received = self._received_of(rank, piece)
         if received is None or len(received) != piece.start:
             return
@@ -230,6 +244,7 @@ def _partial_key(rank: str) -> str:
 
 
 def _encoded(state: Any) -> str:
+    """Return a loader's state as compressed text for other workers, without pickling; raise NotElastic if too large."""
     states.storable(state, "dataloader.state_dict()")  # names what can't be sent
     text = states.as_text(state, STATE_BYTES_MAX)
     if text is None:

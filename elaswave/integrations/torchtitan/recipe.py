@@ -67,6 +67,10 @@ def batches_per_step(config: Any, workers: int) -> int:
 
 
 def _wanted_grid(parallelism: Any, workers: int, experts: int) -> Grid:
+    """Return the replicas, shards and model-parallel groups that a config's `parallelism` asks for.
+
+    `experts` is the degree of expert parallelism. If the config names no number of shards, they fill the `workers`.
+    """
     group = Grid.of_one_group(parallelism.tensor_parallel_degree, parallelism.context_parallel_degree, experts)
     replicas = parallelism.data_parallel_replicate_degree
     given = parallelism.data_parallel_shard_degree

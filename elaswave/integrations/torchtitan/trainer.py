@@ -77,6 +77,7 @@ class Trainer(PlainTrainer):
     _job: Job | None = None
 
     def __init__(self, config: Any) -> None:
+        """Join the job, and let torchtitan build its parts from a config that is adapted to the present workers."""
         if refused := ", ".join(recipe.refusals(config, type(self), Trainer)):
             if starts_as_main():
                 log.warning(f"not elastic: {refused}; see docs/torchtitan.md")
@@ -105,6 +106,7 @@ class Trainer(PlainTrainer):
         return SummedDims.from_config(self.config.parallelism, dist.get_world_size())
 
     def _parallelize(self, parallelize: Callable[..., nn.Module], model: nn.Module, **options: Any) -> nn.Module:
+        """Shard the model by its own `parallelize` function, but with experts that fit any number of workers."""
         with patch.object(fsdp, "fully_shard", partial(_shard_by_rows, fsdp.fully_shard)):
             model = parallelize(model, **options)
         # The hooks of fused layers gather. Before the first step, torchtitan needs only the shapes, to load into.
@@ -114,6 +116,7 @@ class Trainer(PlainTrainer):
     # -- the loop --------------------------------------------------------------------------------------------------
 
     def train(self) -> None:
+        """Load the checkpoint, and run the job's steps with torchtitan's checkpoints, validation and profiler."""
         if (job := self._job) is None:
             return super().train()
         config = self.config
@@ -146,6 +149,7 @@ class Trainer(PlainTrainer):
         return None
 
     def _stream_of(self, loader_config: Any) -> RankStream:
+        """Return the loaders of all data-parallel ranks as one stream, for a training or validation loader's config."""
         training = self.config.training
         options = {"tokenizer": self.tokenizer, "seq_len": training.seq_len}
 
@@ -156,6 +160,7 @@ class Trainer(PlainTrainer):
         return RankStream(build, self._batches_per_step)
 
     def _keep(self, job: Job) -> None:
+        """Give the job the model, optimizers, schedulers and this trainer, whose states a new worker must get."""
         (model,) = self.model_parts
         _keep_buffers_plain(model)
         has_experts = any(isinstance(module, MoE) for module in model.modules())
@@ -217,7 +222,9 @@ class Trainer(PlainTrainer):
     def _prepare(self, batch: Any, stream: RankStream, shared: Any) -> tuple[dict[str, Any], torch.Tensor, float]:
         """Return a batch's inputs and labels on the device, and its number of valid tokens, by which it is weighed.
 
-        Each context-parallel worker has an equal share of that number, and the sum of the losses of its own piece.
+        `shared` is the step or evaluation that gets the weight and the counts. A `batch` of None, after the end of the
+        data, is replaced by one without weight. Each context-parallel worker has an equal share of the tokens, and the
+        sum of the losses of its own piece.
         """
         inputs, labels = batch or stream.any_batch()
         pieces = self.parallel_dims.cp
@@ -242,6 +249,7 @@ class Trainer(PlainTrainer):
         stream.loading_s = 0.0
 
     def _log(self, step: Step, norm: torch.Tensor, extra_metrics: dict[str, Any]) -> None:
+        """Log a step's mean and largest loss and its gradient `norm`; raise RuntimeError if the loss isn't finite."""
         loss = step["loss"]
         if not math.isfinite(loss):
             raise RuntimeError(f"Loss is not finite (global_avg_loss={loss}) at step {step.number}. Stopping training.")
@@ -329,5 +337,6 @@ def _keep_buffers_plain(model: nn.Module) -> None:
 
 
 def install() -> None:
+    """Make torchtitan's configs, and the modules that have imported its `Trainer`, use the elastic one."""
     PlainTrainer.Config._owner = Trainer
     replace_class(PlainTrainer, Trainer)

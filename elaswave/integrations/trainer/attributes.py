@@ -26,7 +26,10 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
 
 
 def mark_attributes(owner: Any) -> Callable[[], None]:
-    """Return a function that undoes later assignments to an object's attributes and dicts, and appends to lists."""
+    """Snapshot an object's attributes, and return a function that restores them, as for a batch that is repeated.
+
+    It undoes assignments to the attributes and to their dicts, appends to lists, and changes to small tensors.
+    """
     undos = [*_undos_for(vars(owner), MARKED_DEPTH)]
 
     def undo_all() -> None:
@@ -37,6 +40,10 @@ def mark_attributes(owner: Any) -> Callable[[], None]:
 
 
 def _undos_for(value: Any, depth: int) -> Iterator[Callable[[], Any]]:
+    """Yield functions that restore a list's length, or the content of a dict, deque or small tensor.
+
+    Dicts are followed `depth` levels down.
+    """
     if isinstance(value, list) or (isinstance(value, deque) and value.maxlen is None):
         yield partial(_shorten, value, len(value))
     elif isinstance(value, deque):
@@ -55,6 +62,7 @@ def _shorten(items: Any, length: int) -> None:
 
 
 def _refill(container: Any, fill: Callable[[Any], None], content: Any) -> None:
+    """Give a dict or deque its earlier `content` back, through `fill`, its `update` or `extend` method."""
     is_same = isinstance(content, dict) and container.keys() == content.keys()
     if not (is_same and all(container[key] is item for key, item in content.items())):  # some dicts are read-only
         container.clear()

@@ -70,6 +70,7 @@ def remove_unfinished(checkpoint: Path) -> None:
 
 
 def _is_unfinished(checkpoint: Path) -> bool:
+    """Return whether a checkpoint's writing was cut short: it is empty, or lacks its shards or the Trainer's state."""
     is_empty = _step_of(checkpoint) > 0 and checkpoint.is_dir() and not any(checkpoint.iterdir())
     return is_empty or _lacks_shards(checkpoint) or ((checkpoint / WRITING_MARK).exists() and _lacks_state(checkpoint))
 
@@ -83,6 +84,7 @@ def _lacks_state(checkpoint: Path) -> bool:
 
 
 def _lacks_shards(checkpoint: Path) -> bool:
+    """Return whether the writing of a checkpoint's shards has begun, but was never completed."""
     return any(checkpoint.glob(UNFINISHED)) and not (checkpoint / SHARDS_FOLDER / folders.MANIFEST_FILE).exists()
 
 

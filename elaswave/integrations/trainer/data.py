@@ -103,7 +103,8 @@ class _Shortened:
 def position_without_skip(saved: Mapping[str, Any] | None, step: int, per_epoch: int, seed: int) -> dict[str, Any]:
     """Return the position at the start of the saved epoch, where `ignore_data_skip` resumes a training.
 
-    A stock checkpoint has no position, so `saved` may be None.
+    `saved` is the checkpoint's position, or None for a stock checkpoint, whose data is then ordered by `seed`.
+    `per_epoch` is the number of steps in an epoch.
     """
     position = saved or {"loop": 0, "before": 0, "step": step, "seed": seed, **corrections.marks(0)}
     return {**position, "place": (step // per_epoch, 0), "stream": None}

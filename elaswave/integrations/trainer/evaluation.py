@@ -123,6 +123,10 @@ class _Evaluation:
         self._main_input_name = getattr(trainer.model, "main_input_name", "input_ids")
 
     def run(self, plain_loop: PlainLoop) -> Any:
+        """Run the Trainer's own evaluation loop, in which each prediction step returns the outputs of all ranks.
+
+        If a failure abandons the step, the Trainer's attributes are restored, as the evaluation will be repeated.
+        """
         trainer = self._trainer
         undo = mark_attributes(trainer)
         replacements = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
@@ -152,6 +156,7 @@ class _Evaluation:
         return None if losses[0] is None else RoundLosses(losses), logits, labels
 
     def _compute_round(self) -> list[Prediction]:
+        """Compute the next batch of every rank; raise StepAbandoned if a worker of a sharded model has failed."""
         if (results := self._rounds.compute_next(self)) is None:
             raise StepAbandoned
         return [Prediction(*result) for result in results]
@@ -179,7 +184,10 @@ class _Evaluation:
         return mark_attributes(self._trainer)
 
     def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...] | None:
-        """Return the fields of the `Prediction` for a rank's batch; None if the step is abandoned."""
+        """Compute a rank's batch, and return the fields of its `Prediction`; None if the step is abandoned.
+
+        The items of the batch are counted within the context `before_work`, where no collective's result is guessed.
+        """
         trainer = self._trainer
         lists = metric_lists(trainer, "eval")
         earlier_lists = dict(lists)

@@ -96,6 +96,7 @@ class RoundLoader:
         return 0 if self._shows_rank_0 else self._rounds.own_rank
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield one batch of each round, and meanwhile be Accelerate's active loader, for `gather_for_metrics`."""
         data = _with_end(self._of_stream()) if self._indices is None else self._of_indices(self._indices)
         state = GradientState()
         state._add_dataloader(self)
@@ -161,6 +162,7 @@ class RoundLoader:
 
 
 def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
+    """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
     following = next(rounds, None)
     while (present := following) is not None:
         following = next(rounds, None)
@@ -170,10 +172,10 @@ def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
 def rounds_of_samples(
     samples: Iterable[Any], batch_size: int, ranks: int, *, fills_batches: bool
 ) -> Iterator[tuple[list[list[Any]], int]]:
-    """Yield for each round the samples of each rank, and how many of them all are no repetitions.
+    """Divide a stream's samples into rounds; yield each rank's samples, and the round's number of new samples.
 
-    The first samples fill the last round. With `fills_batches` its batches are full, as with `IterableDatasetShard`,
-    and not only of equal size.
+    The last round is filled up by repeating the stream's first samples. With `fills_batches` its batches are full, as
+    with `IterableDatasetShard`; otherwise they are only of equal size.
     """
     samples = iter(samples)
     first = None

@@ -81,6 +81,10 @@ def whole_weights(trainer: Any, job: Job) -> Iterator[None]:
 
 @contextmanager
 def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
+    """Give these sharded models their unsharded weights in this context. All workers must enter it together.
+
+    Raises StepAbandoned if a worker has failed, as the gathered weights are then invalid.
+    """
     models = [model for model in models if model in _sharded and not _sharded[model].is_whole]
     with ExitStack() as stack:
         for model in models:
@@ -95,6 +99,7 @@ def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
 
 
 def _set_whole(model: nn.Module, *, is_whole: bool) -> None:
+    """Gather a model's unsharded weights and keep them across forward passes, or with `is_whole=False` free them."""
     from torch.distributed.fsdp import FSDPModule
 
     gathering = _sharded[model]

@@ -15,9 +15,10 @@ NOT_ELASTIC = "is not elastic with tensor or context parallelism"
 
 
 def create_accelerator(trainer: Any, asked: Sharding | None, create: Callable[[], None]) -> Sharding | None:
-    """Create the Trainer's accelerator, and return the sharding, including a model's own tensor parallelism.
+    """Create the Trainer's accelerator by calling `create`, and return the sharding that its model needs.
 
-    That is hidden meanwhile, as Accelerate would build a mesh for such a model.
+    That is the sharding `asked` for by the arguments, or the tensor parallelism with which the model was loaded. The
+    latter is hidden during `create`, as Accelerate would build a mesh for such a model.
     """
     is_divided = (getattr(trainer.model, "_tp_size", None) or 1) > 1
     if not (is_divided or (asked and asked.groups)):
@@ -53,5 +54,6 @@ def check_training(trainer: Any) -> None:
 
 
 def check_early_evaluation(sharding: Sharding) -> None:
+    """Raise NotElastic for an evaluation before `train()` if the model has tensor or context parallelism."""
     if sharding.groups is not None:
         raise NotElastic("an evaluation", "before train()", NOT_ELASTIC, "set eval_on_start instead")

@@ -60,6 +60,7 @@ class LogChunks:
         self._complete: list[str] = []
 
     def of(self, log: list[Any]) -> list[str]:
+        """Return the log as JSON texts of up to `CHUNK_SIZE` entries each, reusing the texts of complete chunks."""
         if log is not self._log or len(log) < len(self._complete) * CHUNK_SIZE:
             self._log = log
             self._complete = []
@@ -116,7 +117,10 @@ class Progress:
         return {"trainer": state_text.dumps(state, "trainer"), "log": log, "others": self._other_modules.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state. Before the first step the sums wait for `resume`, as the Trainer resets them."""
+        """Give the Trainer the counters, log, callbacks' states and other models of a `state_dict`.
+
+        Before the first step, the sums behind its mean losses wait for `resume`, as the Trainer resets them.
+        """
         trainer = self._trainer
         saved_state = state_text.loads(state["trainer"])
         self._other_modules.load_state_dict(state.get("others", {}))
@@ -157,7 +161,7 @@ class Progress:
                     module.load_state_dict(states[name])
 
     def resume(self) -> None:
-        """Give the Trainer the sums of a loaded state. This is called when a step begins."""
+        """Give the Trainer the sums for its mean losses that a loaded state has left. Called when a step begins."""
         trainer = self._trainer
         sums = self._pending_sums
         self._pending_sums = {}
@@ -167,6 +171,7 @@ class Progress:
             setattr(trainer, name, torch.tensor(value, device=trainer.args.device) if name == "_tr_loss" else value)
 
     def _callbacks(self) -> list[Any]:
+        """Return the callbacks that have a state to save, such as early stopping, without `TrainerControl`."""
         callbacks = self._trainer.callback_handler.callbacks
         with_state = [callback for callback in callbacks if isinstance(callback, ExportableState)]
         return [callback for callback in with_state if not isinstance(callback, TrainerControl)]

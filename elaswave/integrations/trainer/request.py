@@ -37,9 +37,10 @@ REFUSED_OPTIMIZERS = re.compile(r"ademamix|galore\w+8bit", re.IGNORECASE)  # eve
 
 
 def take_sharding(args: Any) -> Sharding | None:
-    """Hide what asks for sharding, and give the arguments what a DeepSpeed config says in their place.
+    """Return the sharding that the arguments or the launcher ask for, or None, and hide that request from transformers.
 
-    May be called again. Raises ConfigError for what can't be carried out.
+    The arguments get the precision and clipping that a DeepSpeed config sets. May be called again. Raises ConfigError
+    for what can't be carried out.
     """
     if args.fsdp or args.deepspeed or getattr(args, "parallelism_config", None):
         args.fsdp_config = {TAKEN: _plain_arguments(args)}
@@ -59,7 +60,7 @@ def take_sharding(args: Any) -> Sharding | None:
 
 
 def auto_values(args: Any, max_steps: int) -> dict[str, dict[str, Any]]:
-    """Return the arguments' values for the `params` of a DeepSpeed config, by section."""
+    """Return what "auto" stands for in the optimizer and scheduler of a DeepSpeed config, by the Trainer's `args`."""
     return {
         "optimizer": {
             "lr": args.learning_rate,

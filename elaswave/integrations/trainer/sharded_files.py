@@ -95,7 +95,11 @@ class ShardedFiles:
         self._write_on_main(write_model, in_bf16=in_bf16)
 
     def save_checkpoint(self, write: Callable[[], None], folder: Path, *, is_at_stop: bool = False) -> None:
-        """Write all files of a checkpoint but the shards; call `save_shards` next."""
+        """Write all files of a checkpoint but the shards, through the Trainer's `write`; call `save_shards` next.
+
+        Unsharded weights are included only if the arguments or adapters need them. `is_at_stop` says that the job is
+        stopping.
+        """
         args = self._trainer.args
         if args.save_only_model:
             self._write_on_main(write)
@@ -154,6 +158,11 @@ class ShardedFiles:
         )
 
     def _write_on_main(self, write: Callable[[], object], *, has_weights: bool = True, in_bf16: bool = False) -> None:
+        """Gather the weights with all workers, and call `write` on the main one; see `write_whole_model`.
+
+        `is_writing` is set meanwhile, so that a `save_model` within `write` doesn't gather again.
+        """
+
         def write_once() -> None:
             self.is_writing = True
             try:

@@ -87,10 +87,15 @@ def _backward(
 
 
 def _clip(engine: ZeroEngine, parameters: Iterable[nn.Parameter], max_norm: float, norm_type: float = 2) -> Any:
+    """Clip the gradients, and keep their norm for `get_global_grad_norm`. This replaces `clip_grad_norm_`."""
     engine.gradient_norm = nn.utils.clip_grad_norm_([*map(optimized, parameters)], max_norm, norm_type)
     return engine.gradient_norm
 
 
 def _state_of(engine: ZeroEngine, model: Any, unwrap: bool = True) -> Any:
+    """Return a model's state dict, in place of the accelerator's `get_state_dict`.
+
+    With ZeRO-3, the trained model's weights are gathered, and only the main worker gets them.
+    """
     is_partitioned = engine.zero_optimization_partition_weights() and model in (engine, engine.module)
     return engine._zero3_consolidated_16bit_state_dict() if is_partitioned else model.state_dict()

@@ -11,7 +11,10 @@ ENCODED = "elaswave.encoded"  # the only key of a dict that stands for a value t
 
 
 def dumps(value: Any, name: str) -> str:
-    """Return the text for `loads`. A part that is no data becomes None, and a warning names it."""
+    """Return a value as JSON for `loads`, also if it contains tensors or arrays.
+
+    A part that is no data becomes None, and a warning gives its path, beginning with `name`.
+    """
     try:
         return json.dumps(value)
     except TypeError:
@@ -23,6 +26,10 @@ def loads(text: str) -> Any:
 
 
 def _encoded(value: Any, name: str) -> Any:
+    """Return a value with each part that JSON lacks, such as a tensor, encoded as text; None for one that can't be.
+
+    `name` is the value's path, for the warning.
+    """
     if value is None or isinstance(value, states.SIMPLE):
         return value
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):

@@ -69,7 +69,10 @@ class TrainerSteps:
         return plain
 
     def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
-        """Return the `generation` for this training's `Scales`, given the `saved` ones of its checkpoint."""
+        """Return the sizes of a generation that checkpoints are to store in `Scales`; None if nothing is generated.
+
+        Subclasses compare them with those in `saved`, the `Scales` of the checkpoint that is resumed.
+        """
         return None
 
     def save(self, checkpoint: Path) -> None:
@@ -89,6 +92,7 @@ class TrainerSteps:
         return self._end_step(step)
 
     def _compute_batches(self, model: Any, step: Step) -> None:
+        """Run the Trainer's `training_step` for each of this worker's batches, and log its counts with the step."""
         trainer = self._trainer
         self._metrics = StepMetrics(trainer, step)
         self._counts = self._runtime.count_first(step, self._count_items)
@@ -139,6 +143,7 @@ class TrainerSteps:
         return len(step.batches) / self._workers
 
     def _count_items(self, inputs: Any) -> float | None:
+        """Return the number of items in a batch, mostly labelled tokens; None if the Trainer doesn't count them."""
         with world.alone():
             items = self._trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
         return None if items is None else float(self._undivided(items))
@@ -151,7 +156,11 @@ class TrainerSteps:
         return items if items is None or self._group_size == 1 else (torch.as_tensor(items) * self._group_size).round()
 
     def _items_for(self, number: int, own_items: Any) -> torch.Tensor | None:
-        """Return the divisor of a batch's loss: the items in all batches of the step, or in those of its process."""
+        """Return the `num_items_in_batch` by which the loss of the step's batch `number` is divided.
+
+        That counts the items, such as tokens, of all batches of the step; without `average_tokens_across_devices`, only
+        of those of the same rank. `own_items` is this batch's own count; if that is None, so is the result.
+        """
         if own_items is None:
             return None
         args = self._trainer.args
@@ -167,6 +176,10 @@ class TrainerSteps:
         return torch.full((), _total_of(counts) / divisor, device=args.device)
 
     def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
+        """Run the forward and backward passes of a batch, and log its loss, tokens and operations with the step.
+
+        `items` is the `num_items_in_batch` for `training_step`. `loss_factor` scales only the logged loss.
+        """
         trainer = self._trainer
         trainer.state.num_input_tokens_seen = 0
         loss = sum(trainer.training_step(model, inputs, items) for _ in range(self.micro_steps))

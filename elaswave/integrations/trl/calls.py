@@ -109,6 +109,7 @@ class Session:
         raise ServerLost("its work was abandoned")
 
     def abandon(self) -> None:
+        """Make pending and later requests raise ServerLost, so that no thread goes on waiting for the server."""
         if not self._abandoned.done():
             self._abandoned.set_result(None)
 

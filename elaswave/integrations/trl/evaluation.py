@@ -25,6 +25,8 @@ def generation_of(trainer: Any) -> Generation | None:
 
 
 def _combine_ranks(batch_size: int, by_rank: Sequence[Metrics]) -> Metrics:
+    """Combine the metrics of the ranks' batches in one round of an evaluation, as TRL would over its processes."""
+
     def batch_of(metrics: Metrics) -> BatchMetrics:
         tokens = round(batch_size * sum(metrics.get("completions/mean_length", [1])))
         return BatchMetrics(metrics=metrics, completions=batch_size, tokens=tokens, table={})

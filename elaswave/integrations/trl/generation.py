@@ -61,6 +61,10 @@ class Generation(vllm_generation.VLLMGeneration):
     vllm_client: Any
 
     def _init_vllm(self) -> None:
+        """Create a `ServerPool` in place of TRL's client, and wait for a first server.
+
+        A colocated vLLM starts as in a single process instead.
+        """
         if self.mode != "server":
             with world.alone():  # vLLM would join the other workers in a process group
                 super()._init_vllm()
@@ -74,6 +78,7 @@ class Generation(vllm_generation.VLLMGeneration):
         self.accelerator.wait_for_everyone()
 
     def _send_weights(self, client: Any) -> None:
+        """Send the model's weights to the server of `client` by TRL's own code, which only a main process would run."""
         duplicate = _as_main(self, client)
         super(Generation, duplicate).sync_weights()
         self._weight_metadata = duplicate._weight_metadata
@@ -132,6 +137,7 @@ def _send_weights_of(trainer: Any, client: Any) -> None:
 
 
 def _generate_for(trainer: Any, *args: Any, **more: Any) -> Any:
+    """Run online DPO's `_generate_vllm_server` on this worker as if it were the main one, without sending weights."""
     duplicate = _as_main(trainer, trainer.vllm_client)
     duplicate._last_loaded_step = trainer.state.global_step  # the pool sees to the weights
     return type(trainer)._generate_vllm_server(duplicate, *args, **more)

@@ -83,6 +83,10 @@ def _combine_samples(name: str, samples: Sequence[Sample]) -> float:
 
 
 def _weight(name: str, sample: Sample) -> float:
+    """Return the weight of a batch's value in the mean of the metric `name`.
+
+    That is its tokens for entropy and KL, its share of finished completions for their lengths, and otherwise 1.
+    """
     numbers, batch = sample
     if name.endswith("_terminated_length"):  # TRL says 0 where no completion has come to its end
         return 1 - numbers.get(TRUNCATED, 0.0)
@@ -120,7 +124,7 @@ def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
 
 
 def show_tables(trainer: Any, tables: Sequence[Mapping[str, Any]]) -> None:
-    """Let the trainer's table have the rows of these batches, if they have any."""
+    """Replace the trainer's table for `log_completions` by the rows of these batches' tables, if they have any."""
     if tables := [table for table in tables if table]:
         trainer._logs = _empty_like(trainer._logs)
         for table in tables:
@@ -143,6 +147,7 @@ def _as_lists(column: Any) -> Any:
 
 
 def portable(cells: Any) -> Any:
+    """Return a nested value with each leaf in a form that can be sent to other workers."""
     return tree_map(_portable, cells)
 
 

@@ -46,7 +46,10 @@ def urls_in(text: str) -> list[str]:
 
 
 def _connect_as_servers_do() -> None:
-    """Keep NCCL's default in all workers: a process reads it once, and peers that differ in it hang as they connect."""
+    """Keep NCCL's default for when it connects, as the servers do, and warn if this job has set another value.
+
+    A process reads that setting once, and peers that differ in it hang as they connect.
+    """
     if os.environ.setdefault(RUNTIME_CONNECT, "1") != "1":
         log.warning(f"this job has {RUNTIME_CONNECT}={os.environ[RUNTIME_CONNECT]}: start `vllm serve` with the same")
 
@@ -116,9 +119,10 @@ class ServerPool:
     def _generate_completions(
         self, prompts: Sequence[Any], question: Callable[[slice, Any], Any], count: int
     ) -> dict[str, Any]:
-        """Return `count` completions for each prompt.
+        """Return `count` completions for each prompt; `question` asks a client for those of a slice of the prompts.
 
-        Where there are more servers than workers, the prompts are split among several servers.
+        Where there are more servers than workers, the prompts are split among several servers. Within a batch the job
+        keeps the answer, for whoever computes that batch again.
         """
         if role.is_sandboxed:
             return _placeholder_completions(prompts, count, self._end_token)
@@ -179,7 +183,11 @@ class ServerPool:
         return usable if self._job is None else Runtime(self._job).deal_out(usable)
 
     def _ask_servers(self, questions: Sequence[Question], weights_name: str | None) -> list[Any]:
-        """Ask until each question has an answer, if need be from a server that is yet to come back."""
+        """Return an answer to each question, asking another server when one fails, or waiting for one to come back.
+
+        A server first gets the weights named `weights_name` if it has others; with None, any weights do. Raises
+        DeadlineExceeded if no server answers in time.
+        """
         answers = dict[int, Any]()
         deadline: Deadline | None = None
         has_waited = False
@@ -228,6 +236,7 @@ class ServerPool:
             self._has_reported_wait = True
 
     def _end_wait(self) -> None:
+        """Tell the node that this worker has stopped waiting for a server, if it was told of the wait."""
         if self._job is not None and self._has_reported_wait and threading.current_thread() is threading.main_thread():
             self._has_reported_wait = False
             Runtime(self._job).note_waiting(False)
@@ -243,6 +252,7 @@ class ServerPool:
             self._announce("back", server.url, f"generation server {server.url} is back")
 
     def _announce(self, what: str, url: str, message: str) -> None:
+        """Report that a server is "lost", "back" or "awaited": as a job's event, or without a job as a warning."""
         if self._job is not None:
             step = self._job.step + 1
             Runtime(self._job).recorder.emit(event_fields.Server, step=step, what=what, url=url, message=message)
@@ -257,6 +267,10 @@ def _join_answers(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
 
 
 def _placeholder_completions(prompts: Sequence[Any], count: int, end_token: int) -> dict[str, Any]:
+    """Return a server's answer with `count` completions of only `end_token` for each prompt, without asking a server.
+
+    A process in the write sandbox gets this, as it must send no request.
+    """
     are_tokens = all(isinstance(prompt, list) and isinstance(prompt[0], int) for prompt in prompts)
     completions = range(len(prompts) * count)
     return {

@@ -148,6 +148,7 @@ class Rollouts(TrainerSteps):
         return {}
 
     def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
+        """Return `steps_per_generation` and `num_iterations` for checkpoints; warn if the `saved` run had others."""
         generation = [self.schedule.parts, self.schedule.iterations]
         before = saved.get("generation")
         if saved and role.is_main():
@@ -160,9 +161,14 @@ class Rollouts(TrainerSteps):
         return generation
 
     def _generates_in(self, step: Step) -> bool:
+        """Return whether a batch of this step generates new completions, and doesn't reuse earlier ones."""
         return any(self.schedule.generation_use(number).is_first for number in step.batches)
 
     def _compute_batches(self, model: Any, step: Step) -> None:
+        """Generate and train for each of this worker's batches, and collect TRL's metrics of each with the step.
+
+        The servers first get the present weights, if the step generates.
+        """
         trainer = self._trainer
         if self._servers is not None and self._generates_in(step):
             with whole_weights(trainer, self._job):
@@ -188,6 +194,7 @@ class Rollouts(TrainerSteps):
         return 1, 1
 
     def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
+        """Run the Trainer's `training_step` for a batch, which weighs in the step by its items, such as tokens."""
         self._trainer.current_gradient_accumulation_steps = self.micro_steps
         inputs, items = self._as_sampled(inputs)
         if items is not None:
@@ -196,6 +203,7 @@ class Rollouts(TrainerSteps):
         self._train_on(model, step, inputs, items)
 
     def _end_step(self, step: Step) -> float:
+        """Give the trainer the metrics and completions of all workers' batches to log, and return the step's loss."""
         trainer = self._trainer
         workers = self.schedule.workers
         lists = metric_lists(trainer)
@@ -217,6 +225,7 @@ class PairRollouts(Rollouts):
         return {"_calculate_rewards_from_functions": self._rewards}
 
     def _rewards(self, *args: Any, **more: Any) -> Any:
+        """Compute a batch's rewards once, and keep them for whoever computes that batch again."""
         return self._runtime.once.get(partial(self._plain_rewards, *args, **more))
 
     def _end_step(self, step: Step) -> float:
@@ -267,10 +276,15 @@ class ScoredRollouts(Rollouts):
             return trainer.get_train_dataloader()
 
     def save(self, checkpoint: Path) -> None:
+        """Add the generations that later steps will still learn from to a checkpoint."""
         if (position := self._runtime.state()["position"]) is not None:
             self._runtime.once.store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
+        """Train on a batch's part of its generation; return the generation's size and the completion tokens used.
+
+        TRL's own buffer of generations is cleared before and after, as any worker may get the next batch.
+        """
         trainer = self._trainer
         use = self.schedule.generation_use(step.batch_number)
         self._current = step, use

@@ -117,6 +117,7 @@ class Client(VLLMClient):
 
 
 def _content_of(response: Any, url: str) -> Any:
+    """Return a response's JSON; raise RequestRefused for a status other than 200, and ServerLost if it is no JSON."""
     if response.status_code != 200:
         status = response.status_code
         raise RequestRefused(f"generation server {url} refuses a request: {status}, {calls.text_of(response)}")
@@ -151,6 +152,7 @@ class Server:
     # -- lost and back -----------------------------------------------------------------------------------------
 
     def mark_lost(self, loss: ServerLost) -> None:
+        """Record that this server has failed with the error `loss`, and poll for its return in the background."""
         self.loss = loss
         self._query_client = None  # it may come back with a model of another name
         self._has_returned = in_background(partial(self._await_return, loss))
@@ -184,7 +186,10 @@ class Server:
     # -- questions ---------------------------------------------------------------------------------------------
 
     def ask(self, question: Callable[[Client], Any], weights_name: str | None, timeout_s: float) -> Call:
-        """Begin a request. If it needs weights of some name, its result may raise WrongWeights."""
+        """Begin to run `question` with a client of this server in the background, and return the `Call`.
+
+        With a `weights_name`, its result raises WrongWeights unless the server has had these weights before and after.
+        """
 
         def work(session: Session) -> Any:
             client = copy.copy(self._query_client) if self._query_client else Client(self.url, session)
@@ -286,10 +291,11 @@ def _end_worker(url: str) -> None:
 
 @contextmanager
 def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Iterator[Callable[[], None]]:
-    """Let one worker at a time send to a server; yields what it has to call while it waits for that server.
+    """Let one worker at a time send weights to a server, by the lock of a file in the run folder.
 
-    The kernel frees the lock of a worker that dies. One that is frozen keeps it, but no longer changes the file.
-    Without the lock nothing is wrong but slow: workers that disturb each other send the same weights again.
+    Yields `on_wait` extended by a sign of life, which the holder must call while it waits for the server. The kernel
+    frees the lock of a worker that dies. A frozen one keeps it, but stops changing the file. Without the lock, sending
+    is only slower: workers that disturb each other send the same weights again.
     """
     try:
         descriptor = _open_lock(url)

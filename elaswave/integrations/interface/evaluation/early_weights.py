@@ -45,6 +45,7 @@ def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int,
 
 
 def digest_of(module: torch.nn.Module) -> int:
+    """Return a checksum of a module's parameters and buffers, by which workers compare their weights."""
     return sum(map(_digest_of, _tensors_of(module).values()))
 
 

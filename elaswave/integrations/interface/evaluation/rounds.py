@@ -131,7 +131,10 @@ class Rounds:
 
     @property
     def has_guessed(self) -> bool:
-        """Whether the present batch may have got a guess from a collective, and so may not count."""
+        """Whether a collective in the present batch may have returned a guess in place of the other ranks' values.
+
+        The batch may then be computed again, so its results aren't final.
+        """
         return self._present is not None and bool(self._present.calls)
 
     def note_progress(self) -> None:
@@ -168,7 +171,11 @@ class Rounds:
         return rank if self._loop is None else model_parallel.rank_for(self._loop, rank)
 
     def _attempt(self, work: Round, rank: int, knowledge: Knowledge) -> Report:
-        """Compute a rank's batch with known or guessed results of collectives. Undo it unless the rank is own."""
+        """Compute a rank's batch without the other workers, and return its result and its calls of collectives.
+
+        The collectives are answered from `knowledge`, which has the certain or guessed results of earlier passes. The
+        batch's side effects are undone unless it belongs to this worker's own rank.
+        """
         attempt = self._present = Attempt(self._in_world(rank), self._world_size, knowledge)
         undo = work.mark() if rank != self.own_rank else lambda: None
         with self._as_rank(rank, attempt.gather):

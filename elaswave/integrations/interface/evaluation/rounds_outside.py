@@ -92,10 +92,11 @@ class OutsideRanks:
         return True
 
     def exchange(self, call: str, value: Any) -> list[Any] | None:
-        """Exchange a value, and return those of all ranks; None once the workers have given up sharing.
+        """Exchange a value, and return those of all ranks; None once the workers have given up sharing the evaluation.
 
-        The last value of a failed worker may reach only some. The others say so in the next exchange, to which those
-        still come, if only by `leave`.
+        `call` names the collective, and must be the same on all ranks. A failed worker's last value may reach only some
+        workers. Those that lack it give up, and say so in one more exchange, to which the rest come with their next
+        value or in `leave`.
         """
         if not self.are_real:
             return None

@@ -48,9 +48,9 @@ def _arguments_for(batch: Any, call: tuple[list[Any], TreeSpec]) -> Any:
 
 
 def callable_modules(module: torch.nn.Module) -> list[torch.nn.Module]:
-    """Return a module and those of its children with parameters that its steps may call.
+    """Return the modules whose forward passes the workers may share: this one, and its children with parameters.
 
-    Metrics are left out, as they count their calls.
+    A Lightning module's steps may call any of them. Metrics are left out, as they count their calls.
     """
     children = [child for child in module.children() if not hasattr(child, "compute")]
     return [module, *(child for child in children if list(child.parameters()))]
@@ -103,6 +103,7 @@ class SharedOutputs:
         self._received: dict[tuple[int, str], deque[Any]] = {}  # outputs, by batch number and call
 
     def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yield an evaluation's batches through a buffer, so that the workers can compute later batches in advance."""
         self._source = iter(batches)
         while self._peek(1):
             self._batch_number += 1
@@ -173,7 +174,10 @@ class SharedOutputs:
             self._is_in_forward = False
 
     def _compute_first_output(self, call_key: str, compute: Callable[[], Any]) -> Any:
-        """Compute the first output here, and find out whether such outputs can be shared."""
+        """Compute and time the first output of a call on this worker, and note whether such outputs can be shared.
+
+        They can if they have only tensors and plain values, and the call draws no random numbers and changes no buffer.
+        """
         random_states = rng.SavedStates(rng.GLOBAL_GENERATORS)
         clock = self._job.member.recorder.clock
         buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
@@ -195,7 +199,11 @@ class SharedOutputs:
     def _shared_output(
         self, call_key: str, form: OutputForm, compute: Callable[..., Any], call: Any
     ) -> list[Any] | None:
-        """Return the flattened output for the current batch; None if this worker has to compute it itself."""
+        """Return the flattened output for the current batch; None if this worker has to compute it itself.
+
+        If that output hasn't arrived yet, the workers compute one batch each, and exchange the outputs. `call` is the
+        template of the arguments from `_call_of`, `call_key` its name, and `compute` the original forward method.
+        """
         key = self._batch_number, call_key
         if not self._received.get(key):
             if form.is_shared is None:

@@ -84,6 +84,7 @@ def asking_frames(frame: FrameType) -> list[FrameType]:
 
 
 def askers_of(frames: list[FrameType]) -> Askers:
+    """Return an identity of the frames that ask for a batch, by which a loop notices when other frames ask."""
     *generators, caller = frames
     place = tuple((frame.f_code, instruction_of(frame)) for frame in frames[1:])
     return Askers(tuple(map(id, generators)), id(caller), place)
@@ -94,11 +95,15 @@ def place_of(frame: FrameType) -> str:
 
 
 def refusal_at(place: str, obstacle: str) -> NotElastic:
+    """Return the error for a training loop that can't repeat a batch; `place` is its line, and `obstacle` says why."""
     return NotElastic("the training loop", place, f"{obstacle}, {REPEATS_BATCHES}", REMEDY)
 
 
 def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
-    """Return the error that says why these frames would notice a repeated batch; None if they wouldn't."""
+    """Return the error that says why the script's loop would notice a batch that is repeated after a failure, or None.
+
+    `frames` are those of `asking_frames`: the generators that pass the batch on, and then the function with the loop.
+    """
     *generators, caller = frames
     if _operation_of(caller) != "FOR_ITER":
         return refusal_at(place_of(caller), TAKEN_BY_CALL)
@@ -132,6 +137,7 @@ def loop_offsets(code: CodeType, offset: int) -> range:
 
 @lru_cache(maxsize=256)
 def _is_comprehension(code: CodeType, offset: int) -> bool:
+    """Return whether the loop whose `FOR_ITER` is at this bytecode offset is a list, set or dict comprehension."""
     offsets = loop_offsets(code, offset)
     names = [instruction.opname for instruction in dis.get_instructions(code) if instruction.offset in offsets]
     *_, last, jump = (name for name in names if name != "EXTENDED_ARG")
@@ -139,10 +145,10 @@ def _is_comprehension(code: CodeType, offset: int) -> bool:
 
 
 def youngest_links(askers: Askers) -> Links | None:
-    """Find the route's iterators among the garbage collector's youngest objects, which is fast.
+    """Find the iterators between the loader and the script's loop among the garbage collector's youngest objects.
 
-    A wrapper is mostly younger than its generator. Returns None if the collector has run since one of the generators
-    was created.
+    That is faster than `all_links`, and works as a wrapper is mostly younger than its generator. Returns None if the
+    collector has run since one of the generators was created.
     """
     candidates = live_instances(*_native_iterator_types(), generation=0)
     is_young = sum(map(partial(_is_asking, askers), candidates)) == len(askers.generator_ids)
@@ -150,7 +156,7 @@ def youngest_links(askers: Askers) -> Links | None:
 
 
 def all_links(askers: Askers) -> Links:
-    """Find the route's iterators by a pass over all objects, which takes tens of milliseconds."""
+    """Find the iterators between the loader and the script's loop among all objects, in tens of milliseconds."""
     _native_iterator_types.cache_clear()  # an extension may have brought further ones
     is_asking = partial(_is_asking, askers)
     candidates = objects_around(GeneratorType, is_asking, _native_iterator_types(), len(askers.generator_ids))
@@ -164,13 +170,14 @@ def _native_iterator_types() -> frozenset[type]:
 
 
 def _is_asking(askers: Askers, thing: Any) -> bool:
+    """Return whether an object is one of the running generators that are asking for the batch."""
     return type(thing) is GeneratorType and thing.gi_running and id(thing.gi_frame) in askers.generator_ids
 
 
 def _links_among(candidates: list[Any], askers: Askers) -> Links:
-    """Pick the route's iterators from the candidates, and check whether each is safe.
+    """Pick the iterators between the loader and the script's loop, and check that each can pass a batch on twice.
 
-    All other objects are removed from the list, as references are counted.
+    All other objects are removed from `candidates`, as the references to the iterators are counted.
     """
     candidates[:] = _route_among(candidates, askers)
     counts = list[ctypes.c_ssize_t]()

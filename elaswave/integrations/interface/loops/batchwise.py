@@ -181,6 +181,7 @@ class BatchwiseTraining:
         return launched.initial_workers() // self.group_size
 
     def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
+        """Return the training loader with the batch size of the run that is resumed; see `StepSize`."""
         return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
 
     def keep(self, *objects: Any, has_wrapper: bool = False) -> None:
@@ -228,6 +229,9 @@ class BatchwiseTraining:
 
     def batches(self, loader: DataLoader, number: int, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """Yield this worker's batches of one epoch to the script's training loop.
+
+        If the script leaves its loop while this worker has a further batch in the step, it is made to enter the loop
+        again, and the next call continues the same epoch.
 
         Args:
             number: the number of the prepared loader; see `LoaderEpochs`.
@@ -292,7 +296,10 @@ class BatchwiseTraining:
         return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
     def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
-        """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint."""
+        """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint.
+
+        Each epoch is one loop of `Job.steps`. `number` and `skipped` are as for `batches`.
+        """
         job = self.job
         workers = self.data_ranks
         saved = self._resumed_state
@@ -352,7 +359,10 @@ class BatchwiseTraining:
             loop.script.visible_every = 0
 
     def _stand_in(self, loader: DataLoader) -> Iterator[Any]:
-        """Yield one batch for a loop without further steps, as the script may use the variables of its body later."""
+        """Yield one batch without effect to a loop that has no steps left, so that the loop's body runs once.
+
+        The script may use the variables of that body later.
+        """
         loop = loop_of(self.job)
         self.is_step_complete = False
         if not loop.is_catching_up:  # its variables have counted the whole loop already
@@ -370,6 +380,7 @@ class BatchwiseTraining:
         return changes
 
     def _may_end_with_short_step(self, loader: DataLoader) -> bool:
+        """Return whether an epoch's last step may accumulate fewer batches than the other steps."""
         if self.accumulate == 1:
             return False
         try:
@@ -378,9 +389,11 @@ class BatchwiseTraining:
             return True
 
     def _check_skipped(self, batch: int, skipped: int) -> None:
-        """Check that a script which goes on with steps of another size has counted with that size.
+        """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.
 
-        With the same size the saved place is right in any case: a worker has more batches after a loss.
+        `batch` is the checkpoint's position in the epoch, counted over all workers, and `skipped` counts for one. With
+        an unchanged size there is no check: the saved position is right, though a worker has more batches after a
+        failure.
         """
         workers = self.data_ranks
         saved_batches = math.ceil(batch / workers)
@@ -395,6 +408,10 @@ class BatchwiseTraining:
             raise NotElastic("skip_first_batches", skipped, reason, remedy)
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
+        """Yield this worker's batches of a step, and then carry over the gradients if no optimizer has used them.
+
+        The script's `backward` call fetches each next batch, as it must learn whether the step is complete.
+        """
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
@@ -412,6 +429,7 @@ class BatchwiseTraining:
 
     @property
     def _are_gradients_used(self) -> bool:
+        """Whether the step's gradients are done with: an optimizer has stepped, or the step is skipped or abandoned."""
         loop = loop_of(self.job)
         return (
             loop.optimizer_hooks.has_stepped
@@ -455,7 +473,10 @@ class BatchwiseTraining:
         loop.carried_gradients.end_step(is_unused=is_unused)
 
     def _offer_batch(self, batch: Any) -> Iterator[Any]:
-        """Let the script compute a batch, and check that it has."""
+        """Yield a batch to the script's loop, and then check what the loop's body has done with it.
+
+        Raises NotElastic if the body has not called `backward`, or has changed a learning rate within a step.
+        """
         self.is_step_complete = False
         self._awaits_backward = True
         self._is_weighed = False
@@ -513,7 +534,7 @@ class BatchwiseTraining:
         self._advance()
 
     def _advance(self) -> None:
-        """Fetch the next batch: if there is none, the step is complete."""
+        """End the present batch and fetch this worker's next one; if there is none, the step is complete or skipped."""
         assert self._step is not None
         self._awaits_backward = False
         self._is_step_untouched = False
@@ -643,6 +664,7 @@ class BatchwiseTraining:
             self._is_weighed = True
 
     def state(self) -> dict[str, Any]:
+        """Return the position of the training as JSON for a framework's checkpoint; `resume` takes it back."""
         job_state = Runtime(self.job).state()
         position = job_state.pop("position") or {"step": 0}
         return {
@@ -655,6 +677,7 @@ class BatchwiseTraining:
         }
 
     def resume(self, state: dict[str, Any]) -> None:
+        """Let the next training loop continue from a checkpoint's `state`, with its epoch, step size and trackers."""
         start_seed.follow(state)
         self._resumed_state = state
         self._epochs_begun = state["epochs"]
@@ -670,6 +693,7 @@ class BatchwiseTraining:
 
 
 def _place_in_script() -> list[tuple[CodeType, int]]:
+    """Return the code and line of each of the script's own frames on the call stack, the innermost first."""
     frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
     return [(frame.f_code, frame.f_lineno) for frame in frames]
 
@@ -688,6 +712,7 @@ def write_position(folder: Path, state: dict[str, Any]) -> None:
 
 
 def read_position(folder: Path) -> dict[str, Any]:
+    """Read the position of the training from a checkpoint's folder; raise ConfigError for an unknown format."""
     state = json.loads((folder / POSITION_FILE).read_text())
     if (number := state.get("format", POSITION_FORMAT)) != POSITION_FORMAT:
         why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"

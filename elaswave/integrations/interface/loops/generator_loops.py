@@ -37,6 +37,7 @@ def why_it_counts(code: CodeType, line: int) -> str:
 
 
 def _loop_at(path: str, line: int) -> ast.For | None:
+    """Return the syntax tree of the `for` loop whose header is in this line of a file; None if there is none."""
     try:
         tree = ast.parse("".join(linecache.getlines(path)))
     except (SyntaxError, ValueError):
@@ -46,9 +47,10 @@ def _loop_at(path: str, line: int) -> ast.For | None:
 
 
 def _carried_names(statements: Iterable[ast.stmt], fresh: set[str], changed: set[str]) -> set[str]:
-    """Return the `changed` variables that are read before they are assigned for the present batch.
+    """Return the variables through which a loop's body carries a value from one batch to the next.
 
-    Variables that are certainly assigned are added to `fresh`.
+    These are the `changed` variables that `statements` read before assigning them. `fresh` has the variables that are
+    certainly assigned for the present batch, and is extended in place.
     """
     carried = set[str]()
     for statement in statements:

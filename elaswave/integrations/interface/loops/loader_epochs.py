@@ -33,9 +33,10 @@ class LoaderEpochs:
             self._interrupted = None
 
     def begin_training(self, loader: int, epoch_of_job: int, *, skips_batches: bool) -> int:
-        """Note that a training loop over a loader begins, and return the loader's epoch.
+        """Note that a training loop begins over the loader with this number, and return that loader's epoch.
 
-        A run that begins in a later epoch, and has no count of its own, takes the job's epoch.
+        A run that begins in a later epoch, and has no count of its own, takes `epoch_of_job`. An epoch that a
+        checkpoint has interrupted goes on only if the script `skips_batches`; otherwise it counts as finished.
         """
         if not self._is_counted:
             self._epochs.setdefault(loader, epoch_of_job)

@@ -91,6 +91,7 @@ class Loader:
         return length
 
     def _length(self, *, evaluates: bool) -> int:
+        """Return how many batches a loop gets: a rank's part, or all in an evaluation that the ranks don't divide."""
         if evaluates and (stage := self._stage) is not None:
             return max(0, len(self._share_of(shares.rank_in(stage, self._training))) - self._skipped)
         if evaluates and self._replays_share:
@@ -99,6 +100,7 @@ class Loader:
 
     @property
     def _imitated_length(self) -> int:
+        """The number of batches in an evaluation that isn't divided by rank, where each worker gets all of them."""
         return max(0, len(self.loader) - self._skipped * self._training.data_ranks)
 
     @property
@@ -112,6 +114,7 @@ class Loader:
 
     @property
     def _has_real_ranks(self) -> bool:
+        """Whether a training is running in which each of several workers computes only its own rank's batches."""
         job = self._training.job
         return job._has_begun and not job.member.has_finished and loop_of(job).ranks.are_several
 
@@ -124,6 +127,7 @@ class Loader:
         return shares.stage_of(self._training, is_stream=self.is_stream)
 
     def _share_of(self, rank: int) -> Share:
+        """Return the part of this loader's batches that the framework gives to a rank; the last result is cached."""
         if self._share is None or self._share[0] != rank:
             share = self._training.share_of(self.loader, rank // self._training.group_size, self._training.data_ranks)
             assert share is not None
@@ -146,10 +150,11 @@ class Loader:
             return self._outputs.is_last_batch
 
     def check_early_lengths(self, *, evaluates: bool) -> None:
-        """Fall back or warn if a length that the script got before the first loop is not what a loop will get.
+        """Fall back or warn if the script has called `len` before the first loop, and a loop gets another length.
 
         A script that divides an evaluation's sum by one worker's share gets too large a mean. If the length is right
-        while all ranks have workers, the loop is only kept from shrinking.
+        while all ranks have workers, the loop is only kept from shrinking. `evaluates` says which kind of loop to
+        compare with.
         """
         for told, place in self.early_lengths.items():
             batches = self._length(evaluates=True) if self._training.job._has_begun else self._imitated_length
@@ -208,6 +213,10 @@ class Loader:
         return Loader(self._training, self.loader, self._to_device, batches, self._number)
 
     def __iter__(self) -> Iterator[Any]:
+        """Yield the batches of a training loop if gradients are on and a model is in training mode; else evaluate.
+
+        `next(iter(loader))` only looks at a batch, and begins no step.
+        """
         training = self._training
         is_for_training = torch.is_grad_enabled() and any(module.training for module in training.modules)
         if is_for_training and takes_one_batch(next(frames_above(0))):

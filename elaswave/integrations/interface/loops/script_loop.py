@@ -59,7 +59,10 @@ class ScriptLoop:
         self._follow(batch_route.asking_frames(frame))
 
     def _follow(self, frames: list[FrameType]) -> None:
-        """Examine the route from the loader to the loop, when other frames than before ask for a batch."""
+        """Find the script's loop and the iterators between it and the loader, and note if they can't repeat a batch.
+
+        `frames` are those that ask for a batch. This is called for the first batch, and whenever other frames ask.
+        """
         self._askers = batch_route.askers_of(frames)
         self._frame = frames[-1]
         self._line = self._frame.f_lineno
@@ -81,6 +84,7 @@ class ScriptLoop:
             self._inspect()
 
     def _inspect(self) -> None:
+        """Search all objects for the iterators between loader and loop, and remember their types for later loops."""
         links = batch_route.all_links(self._askers)
         self._kinds_by_place[self._askers.place] = links.kinds
         self._adopt(links)
@@ -91,7 +95,10 @@ class ScriptLoop:
             self._refusal = batch_route.refusal_at(self.place, links.obstacle)
 
     def begin_batch(self, frame: FrameType, number: int) -> None:
-        """Make each `enumerate` give this number, plus its `start`, to the batch that is about to be yielded."""
+        """Make each `enumerate` around the loader give `number`, plus its `start`, to the next batch.
+
+        A failed worker's batches then don't advance the script's count. `frame` is that of the loader's generator.
+        """
         frames = batch_route.asking_frames(frame)
         if batch_route.askers_of(frames) != self._askers:
             self._follow(frames)
@@ -126,9 +133,10 @@ class ScriptLoop:
         return () if self._links is None else self._links.ids
 
     def trap_exit(self, refusal: Exception) -> None:
-        """Make a script that leaves the loop go on at its `for`, as after a debugger's `jump`, until `release_trap`.
+        """Send a script that leaves the loop back to its `for`, as a debugger's `jump` does, until `release_trap`.
 
-        `refusal` is raised in the script where that can't be: if its function returns in the very line that decides to.
+        This is for a worker that has a further batch in a step which the script counts as done. `refusal` is raised in
+        the script where the jump is impossible: if its function returns in the very line that decides to.
         """
         frame = self._frame
         if not self._offsets:
@@ -138,6 +146,7 @@ class ScriptLoop:
         watches_offset = (self._links is None or self._links.is_held) and frame.f_lasti in self._offsets
 
         def trace(_frame: FrameType, event: str, _argument: object) -> None:
+            """Jump back to the `for` line if the script's frame has left the loop, or is about to return."""
             nonlocal watches_offset
             watches_offset &= event != "exception"
             has_left = event == "line" and watches_offset and frame.f_lasti not in self._offsets
@@ -228,6 +237,7 @@ def _is_next_of_iter(code: CodeType, offset: int) -> bool:
 
 
 def _span_of(instruction: dis.Instruction) -> tuple[tuple[Any, Any], tuple[Any, Any]] | None:
+    """Return the line and column at which an instruction's source begins, and those at which it ends, or None."""
     if instruction.positions is None or None in instruction.positions:
         return None
     line, end_line, column, end_column = instruction.positions

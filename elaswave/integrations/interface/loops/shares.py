@@ -30,7 +30,10 @@ class Stage(Enum):
 
 
 def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
-    """Return the stage in which an evaluation would be divided here; None where the ranks are imitated."""
+    """Return the situation in which each rank would evaluate only its own share of the data at this point.
+
+    Returns None where every worker goes through all batches instead. `is_stream` says that the data set is iterable.
+    """
     job = training.job
     loop = loop_of(job) if job._has_begun and not job.member.has_finished else None
     if loop is not None and loop.ranks.are_several and not is_stream:
@@ -47,6 +50,7 @@ def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
 
 
 def _stage_in(loop: Loop) -> Stage | None:
+    """Return what `stage_of` returns while a training runs; a replay does as the other workers have done."""
     replay = loop.replay
     stage = Stage.REAL_RANKS if loop.engine.computes_alone else Stage.SHARDED
     if stage is Stage.REAL_RANKS and not loop.ranks.are_several:
@@ -88,6 +92,10 @@ def begin(stage: Stage, training: BatchwiseTraining) -> None:
 
 
 def _begin_before_training(training: BatchwiseTraining) -> None:
+    """Give the models rank 0's weights for an evaluation before the training, as DDP would have by then.
+
+    A standby first waits until it has a rank.
+    """
     if arrival.is_spare():  # the script's sums are those of its rank, and no other worker copies them
         exchange.wait_for_rank(training.job)
     for number, module in enumerate(training.modules):
