@@ -59,10 +59,14 @@ def start() -> None:
 
 
 def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> None:
-    """Have the kernel kill this process when the thread that started it ends; `number` 0: not any more.
+    """Have the kernel kill this process when the thread that started it ends, so that no worker outlives its agent.
 
-    Exits with 67 when the parent has already exited: the kernel only reports deaths that come after the request. `pid`
-    may be that of an ancestor above, such as a shell script; without one here or in the environment, nothing is done.
+    Exits with 67 when the parent has already exited: the kernel only reports deaths that come after the request.
+
+    Args:
+        pid: the expected parent, or an ancestor above it, as where a shell script lies between. Without one here or in
+            the environment, nothing is done.
+        number: the signal to get; 0 withdraws an earlier request.
     """
     parent = os.environ.get(PARENT_PID, "") if pid is None else str(pid)
     if not parent.isdigit():
@@ -107,6 +111,7 @@ def without_garbage_collection() -> Iterator[None]:
 
 
 def main() -> None:
+    """Run the module that the command line names as `__main__`, in a process that dies with its parent."""
     if len(sys.argv) < 2:
         sys.exit("usage: python -m elaswave.launch.bootstrap MODULE [ARGUMENTS]")
     start()

@@ -31,6 +31,7 @@ class Command:
 
     @classmethod
     def of(cls, program: Sequence[str], rest: Sequence[str], environ: Mapping[str, str]) -> Self:
+        """Return the command `PROGRAM... REST...`, with the settings and variables of `environ` that hints repeat."""
         settings = {setting.key: setting.value for setting in given_to_launcher(environ)}
         variables = {name: value for name, value in environ.items() if name.startswith(_REPEATED_VARIABLES)}
         return cls(program=program, rest=rest, settings=settings, variables=variables)
@@ -46,6 +47,7 @@ class Command:
         return {COMMAND_VARIABLE: json.dumps(asdict(self))}
 
     def __str__(self) -> str:
+        """Return the command as a line that the user can paste into a shell."""
         settings = [Given(key, value).word for key, value in self.settings.items()]
         variables = dict(self.variables)
         options = ["--faults", self.faults] if self.faults else []
@@ -67,9 +69,10 @@ class Command:
         return replace(self, rest=rest, settings={**self.settings, **settings})
 
     def resuming(self, checkpoint: str, present_value: str = "") -> Self:
-        """Return the command that resumes from a checkpoint.
+        """Return this command changed to resume from `checkpoint`, for a hint to the user.
 
-        It injects no faults, as these were for the steps that are done.
+        It injects no faults, as these were for the steps that are done. `present_value` is the job's present
+        `checkpoint.resume`.
         """
         if checkpoint == present_value:  # as with `auto`
             return replace(self, faults="")

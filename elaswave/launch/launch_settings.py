@@ -76,7 +76,10 @@ def is_switched_on(variable: str, environ: Mapping[str, str]) -> bool:
 
 
 def seeds_of(endpoint: str, max_nodes: int = 1) -> list[tuple[str, int]]:
-    """Parse `host:port,host:port`; the port is optional. A node that needs no others may have port 0: a free one."""
+    """Parse `--rdzv-endpoint`, `host:port,host:port`, into the addresses at which nodes look for their job.
+
+    The port is optional. A node that needs no others may have port 0: a free one.
+    """
     words = [word.strip() for word in endpoint.split(",") if word.strip()]
     if not words:
         if max_nodes == 1:
@@ -117,6 +120,7 @@ def free_port() -> int:
 
 
 def _first_ephemeral() -> int:
+    """Return the first port of the kernel's ephemeral range, raised if too few ports would lie below it."""
     try:
         first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
@@ -125,7 +129,11 @@ def _first_ephemeral() -> int:
 
 
 def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
-    """Return an agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
+    """Return an agent's elasticity settings, merged from three sources.
+
+    `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`: the module and its arguments, whose
+    config counts if it is the built-in trainer.
+    """
     values: dict[str, Any] = {}
     if command and command[0] == TRAINER_MODULE:
         values.update(load_command(command[1:], TRAINER_MODULE).elasticity.model_dump(exclude_unset=True))
@@ -192,11 +200,13 @@ def checkpoint_folder_without_launcher(config: Config, environ: Mapping[str, str
 
 
 def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the `[checkpoint]` settings that `ELASWAVE_CHECKPOINT_*` variables give, by key."""
     values = {key: environ.get(CHECKPOINT_VARIABLE_PREFIX + key.upper(), "") for key in Checkpoint.model_fields}
     return {key: value for key, value in values.items() if value}
 
 
 def _elasticity_in(environ: Mapping[str, str]) -> dict[str, Any]:
+    """Return the `[elasticity]` settings that were given to the launcher, overridden by `ELASWAVE_ELASTICITY`."""
     text = environ.get(ELASTICITY_VARIABLE)
     given = apply_overrides({}, [given.word for given in given_to_launcher(environ)]).get("elasticity", {})
     try:

@@ -27,7 +27,10 @@ class Topic(StrEnum):
 
 
 def post(topic: Topic, fact: object) -> bool:
-    """Append a fact to this process's mailbox; return False if no launcher has given it one, or that is closed."""
+    """Leave a fact for this process's launcher, which can read it even after the process was killed.
+
+    Return False if no launcher has given the process a mailbox, or that is closed.
+    """
     path, _, name = os.environ.get(VARIABLE, "").partition(" ")
     line = f"\n{json.dumps([topic, fact])}\n".encode()  # a writer before may have been killed within its line
     try:
@@ -73,6 +76,7 @@ class Mailbox:
             self._descriptor = None
 
     def _collect(self) -> None:
+        """Read the facts that the process has posted since the last call, skipping lines that were cut."""
         if self._descriptor is None:
             return
         unread = os.pread(self._descriptor, os.fstat(self._descriptor).st_size - self._offset, self._offset)

@@ -84,7 +84,11 @@ class Records:
         self._leader = BATCH
 
     def poll(self, state: str) -> None:
-        """Write this participant's record, and read those of the others as far as it may come to lead."""
+        """Write this participant's heartbeat and `state`, and read the others' to find who is to end the allocation.
+
+        Participants are the batch script and the nodes; the first living one leads. Only the first `DEPUTIES` living
+        ones read all records.
+        """
         self._heartbeat += 1
         with contextlib.suppress(OSError):
             write_file(self._folder / self._name, f"{self._heartbeat} {state}")
@@ -105,6 +109,7 @@ class Records:
         return self._unchanged_polls[name] < SILENT_POLLS
 
     def _status_of(self, node: str) -> int | None:
+        """Return the exit status in a node's record; None if its agent has not exited, as far as the record tells."""
         state = self._texts[node].partition(" ")[2]
         return int(state) if state.isdigit() else None
 
@@ -155,7 +160,11 @@ class Allocation:
         return not self._folder.exists() or (self._folder / STATUS_FILE).exists()
 
     def _conclude(self) -> int:
-        """Requeue the job if it can resume; returns its exit status."""
+        """Work out the job's exit status from those of its agents, and return it.
+
+        This also requeues the job if it can resume, and removes the training's state folder if no other allocation
+        needs it.
+        """
         statuses = self.records.final_statuses
         others = [folder for folder in self._state.parent.glob(f"{self._state.name}.*") if folder != self._folder]
         outcome = outcome_of(statuses, has_other_allocations=bool(others))
@@ -314,7 +323,10 @@ def run_batch(allocation: Allocation, srun_command: Sequence[str]) -> int:
 
 
 def run_node(allocation: Allocation, agent_command: Sequence[str], notice: threading.Event) -> int:
-    """Run this node's agent, then publish its exit status until the allocation has ended, or end it from here."""
+    """Run this node's agent, then publish its exit status until the allocation has ended, or end it from here.
+
+    `notice` is set when Slurm has signalled the job to stop.
+    """
     _write_to_log_directly()
     status = EXIT_STOPPED if notice.is_set() else _run_agent(allocation, agent_command, notice)
     records = allocation.records
@@ -365,6 +377,10 @@ def _wait(process: "subprocess.Popen[bytes]", timeout_s: float) -> bool:
 
 
 def main(role: str, state: str, *command: str) -> int:
+    """Run `command` as the batch script's srun or as a node's agent, as `role` says; return the exit status.
+
+    `state` is the training's folder on the shared storage.
+    """
     notice = threading.Event()
     for number in (signal.SIGTERM, signal.SIGUSR1):  # Slurm signals every process of a step, so the agent has its own
         signal.signal(number, lambda *_: notice.set())

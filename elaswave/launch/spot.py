@@ -42,6 +42,7 @@ def _request(
 
 
 def _has_aws_notice(url: str, _is_first: bool) -> bool:
+    """Return whether the AWS metadata service at `url` says that this spot instance is about to be taken back."""
     try:
         token = _request(url, "PUT", "/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"})
     except TimeoutError:  # AWS sends the token with a limit on network hops, and a container's bridge is one more
@@ -85,6 +86,10 @@ def watch(cloud: str, url: str) -> threading.Event:
 
 
 def _poll_until_notice(cloud: str, url: str, notice: threading.Event) -> None:
+    """Ask the cloud each second until it announces this machine's preemption, then set `notice`.
+
+    The user is warned if the metadata service keeps failing.
+    """
     failures = 0
     is_first = True
     while True:

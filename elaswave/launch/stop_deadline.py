@@ -55,10 +55,15 @@ class StopDeadline(Deadline):
         mailboxes: Sequence[Mailbox] = (),
         clock: Clock = SYSTEM,
     ) -> None:
+        """Start the deadline with the stop timeout of the settings, plus `margin_s`.
+
+        Workers' requests for more time are read later, from `run_folder` and from their `mailboxes`.
+        """
         super().__init__(stop_timeout_s(settings, None) + margin_s, clock)  # NFS would remember a missing file
         self._current_timeout_s = lambda: stop_timeout_s(settings, run_folder, mailboxes) + margin_s
 
     def left_s(self) -> float:
+        """Return the seconds left; when none are, first extend the deadline if workers have asked for more time."""
         if not super().left_s():
             extension_s = max(0.0, self._current_timeout_s() - self.timeout_s)
             self.timeout_s += extension_s
@@ -87,6 +92,7 @@ class StopEstimate:
         return max(self._granted_s, stop_timeout_s(self._settings, self._run_folder))
 
     def note_step(self, seconds: float) -> None:
+        """Note how long a step took, and ask the launchers for a longer stop timeout if a step and a save need one."""
         self._steps_s.append(seconds)
         self._request(RESERVE * (min(self._steps_s) + self._checkpoint_s))
 

@@ -35,7 +35,10 @@ class Supervisor:
         self._successor_variables: dict[str, str] = {}  # if the next process is to be the main worker
 
     def run(self) -> int:
-        """Run the command; returns the exit status of the last worker: after a signal, 128 plus its number."""
+        """Run the worker's command, and start it again after each failure for as long as the restart policy allows.
+
+        Return the exit status of the last worker: after a signal, 128 plus its number.
+        """
         for number in _FORWARDED_SIGNALS:
             signal.signal(number, self._forward)
         history = RestartHistory()
@@ -89,6 +92,7 @@ class Supervisor:
         return exit_code, SYSTEM.monotonic() - started_s
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
+        """Pass a signal on to the worker's processes; after one that asks to stop, no worker is started again."""
         if number in _STOP_SIGNALS:
             self._stop_signal = number
         self._kill_group(number)

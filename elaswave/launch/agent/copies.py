@@ -42,7 +42,11 @@ class CopyListener:
                 connection.close()
 
     def pending(self, spare_pids: Collection[int]) -> list[socket.socket]:
-        """Return the connections of understudies that are no longer spares, and whose copies aren't adopted yet."""
+        """Return the connections over which a copy is still to be adopted as the next spare.
+
+        An understudy is a spare that forks such a copy of itself when it gets a rank. Those in `spare_pids` have no
+        rank yet, and don't count.
+        """
         self._accept()
         for pid, connection in [*self._connections.items()]:
             if _is_readable(connection) and not _has_message(connection):  # no copy will come
@@ -50,7 +54,7 @@ class CopyListener:
         return [connection for pid, connection in self._connections.items() if pid not in spare_pids]
 
     def take_ready(self, spare_pids: Collection[int]) -> socket.socket | None:
-        """Remove and return the connection of a copy that waits to be adopted, if any.
+        """Remove and return the connection of a former spare's fork that waits to be adopted as a spare, if any.
 
         The copy ends if that connection is closed.
         """
@@ -73,7 +77,10 @@ class CopyListener:
 def adopt(
     connection: socket.socket, command: Sequence[str], variables: Mapping[str, str], stdout: int, stderr: int
 ) -> AdoptedProcess:
-    """Make a waiting copy a child of this process, with these variables and streams; raises OSError if it is gone."""
+    """Make a former spare's waiting fork a child of this agent, so that it becomes the next spare.
+
+    The fork gets these variables and streams over `connection`. Raises OSError if it is gone.
+    """
     with adopting():
         receive_message(connection)
         send_message(connection, variables, [stdout, stderr])

@@ -95,11 +95,13 @@ class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
     _copier: ClassVar[tuple[CodeType, int] | None] = None  # the instruction that has last asked for all names
 
     def keys(self) -> KeysView[str]:
+        """Return the variables' names, and note the caller, whose copy of all variables must not count as reads."""
         caller = sys._getframe(1)
         _WatchedEnvironment._copier = caller.f_code, caller.f_lasti
         return super().keys()
 
     def __getitem__(self, key: str) -> str:
+        """Return a variable, and note its name unless the caller loops over all variables or copies them."""
         caller = sys._getframe(1)
         if caller.f_code.co_name != "__iter__" and (caller.f_code, caller.f_lasti) != self._copier:
             self.names.add(key)
@@ -174,6 +176,7 @@ def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], va
 
 
 def can_fork(words: Sequence[str]) -> bool:
+    """Return whether a forked worker can run `python WORDS...`: the words must name a module or a `.py` file."""
     return words[0] == "-m" or words[0].lower().endswith(".py")
 
 
@@ -188,7 +191,13 @@ def environment_at_start() -> dict[str, str]:
 def become_worker(
     words: Sequence[str], environment: Mapping[str, str], folder: str, descriptors: Sequence[int], agent: int
 ) -> None:
-    """Set up this process as `python -u WORDS...` would be set up; closes the descriptors of its standard streams."""
+    """Set up this fork of the fork server as a new process of `python -u WORDS...` would be set up.
+
+    Args:
+        folder: the worker's working directory.
+        descriptors: the files for stdin, stdout and stderr; these descriptors are closed afterwards.
+        agent: the pid of the agent, with which the worker is to die.
+    """
     import numpy
     import torch
 
@@ -257,6 +266,10 @@ class ForkServerLoop:
     """The loop that runs in the fork server's process; `ForkServer` is the agent's handle of that process."""
 
     def __init__(self, agent: int, channel: socket.socket) -> None:
+        """Import what the agent's first message names, find out whether forks are usable, and answer "ready".
+
+        `agent` is the agent's pid, and `channel` the connection to it.
+        """
         self._agent = agent
         self._channel = channel
         self._workers: list[ProcessWatch] = []
@@ -400,6 +413,7 @@ class AdoptedProcess(subprocess.Popen[bytes]):
     """A child process that was not started here."""
 
     def __init__(self, pid: int, args: Sequence[str]) -> None:
+        """Wrap the running child `pid`, setting the fields that `Popen` needs to wait for it and to signal it."""
         self.pid = pid
         self.args = list(args)
         self.returncode = None
@@ -443,6 +457,7 @@ class ForkServer:
         self._start()
 
     def _start(self) -> None:
+        """Start the server's process and tell it what to import, unless it was started `STARTS_MAX` times already."""
         self._start_count += 1
         self._is_ready = False
         if self._start_count > STARTS_MAX:

@@ -81,6 +81,10 @@ class ElasticAgent(LocalElasticAgent):
     """torchrun's local agent, changed to replace single workers and to leave the job at a signal."""
 
     def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
+        """Set up torch's agent, read the workers' script, and start the fork server that imports for them.
+
+        With `--run-path`, the script is started as a Python command instead of as a function.
+        """
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         if self._handler.flags.run_path:  # torch would call a function, and end all workers when one fails
             spec.entrypoint, *options = PYTHON
@@ -97,6 +101,7 @@ class ElasticAgent(LocalElasticAgent):
         notices.outlast_terminal()
 
     def run(self, *args: Any, **kwargs: Any) -> RunResult:
+        """Run the workers to their end, then print the recoveries that are still untold, and clean up."""
         with contextlib.closing(self._program):  # its fork server may still import, for workers that never start
             try:
                 return super().run(*args, **kwargs)
@@ -116,6 +121,7 @@ class ElasticAgent(LocalElasticAgent):
             seal.remove_history(folder)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
+        """Start the node's first workers as `WorkerProcess`es, and begin to supervise them; return pids by rank."""
         # torch's context starts each worker with this function
         processes.get_subprocess_handler = partial(self._start_first_process, worker_group.spec)  # type: ignore[assignment]
         if isinstance(worker_group.spec.entrypoint, str):  # for a function, nobody reports the processes
@@ -160,6 +166,7 @@ class ElasticAgent(LocalElasticAgent):
         )
 
     def _listen_for_notices(self) -> None:
+        """Begin to watch for requests that this node leave the job: signals, and the cloud's preemption notice."""
         settings = self._handler.settings
         if settings.spot_cloud:
             self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
@@ -177,6 +184,11 @@ class ElasticAgent(LocalElasticAgent):
         os._exit(128 + number)
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
+        """Do one pass of supervision, and return the workers' state; torchrun's main loop calls this periodically.
+
+        It leaves the job after a notice, rejoins if the node was fenced, and replaces failed workers. Raises
+        LaunchError if the workers have failed for good.
+        """
         context = self._pcontext
         if not isinstance(context, PerRankContext):
             return super()._monitor_workers(worker_group)
@@ -263,6 +275,7 @@ class ElasticAgent(LocalElasticAgent):
         self._enter_job(context, is_new=False)
 
     def _enter_job(self, context: PerRankContext, *, is_new: bool) -> None:
+        """Kill this node's workers, join the job again (with `is_new`, a new job), and schedule new workers."""
         context.workers.kill_all()
         service = self._handler.enter_new_job() if is_new else self._handler.enter_job()
         if not self._handler.is_leaving:
@@ -309,7 +322,8 @@ class ElasticAgent(LocalElasticAgent):
     def _status_after_leave(self, context: PerRankContext, running: list[Rank]) -> int:
         """Return this agent's exit status after it has left, waiting a while for the other nodes to leave, too.
 
-        It is 0 if the job has finished in full, `leave_status` if the others go on, and otherwise 128 plus the signal.
+        The status is 0 if the job has finished in full, `leave_status` if the others go on, and otherwise 128 plus the
+        signal. `running` are the ranks that were active before the node left.
         """
         service = self._handler.node()
         settings = self._handler.settings

@@ -132,7 +132,11 @@ class LocalRanks:
     def start_process(
         self, template: Rank, variables: Mapping[str, str], destination: OutputPaths, copy: socket.socket | None = None
     ) -> WorkerProcess:
-        """Start a process with the command and variables of a rank, or adopt a `copy`; raises OSError."""
+        """Start a process with the command and environment of the rank `template`, plus `variables`; raises OSError.
+
+        Its output goes to `destination`. With `copy`, the connection of a former spare's fork, that fork is adopted
+        instead.
+        """
         environment = {**template.environment, **variables}
         if environment.get(ERROR_FILE):
             environment[ERROR_FILE] = destination.error_file
@@ -168,6 +172,7 @@ class LocalRanks:
         self.service.expect(process.worker_id, process.pid)
 
     def reactivate(self, rank: Rank) -> None:
+        """Undo `retire` and forget the rank's failure, so that it gets a process when all ranks start again."""
         self._context._running_local_ranks.add(rank.local_rank)
         self._context._failures.pop(rank.local_rank, None)
         self.report_retired()
@@ -184,11 +189,12 @@ class LocalRanks:
         self.report_retired()
 
     def report_retired(self) -> None:
+        """Tell the node's service which local ranks get no further process, so that nobody waits for them."""
         local_ranks = frozenset(rank.local_rank for rank in self._ranks)
         self.service.set_retired(local_ranks - self._context._running_local_ranks)
 
     def give_up(self, rank: Rank, why: str) -> str:
-        """Retire a rank whose process has failed; returns the message that torchrun has for it."""
+        """Stop restarting a rank whose process has failed, record that failure for torchrun, and return its message."""
         exit_code = rank.process.exit_code
         assert exit_code is not None
         failure_of = partial(ProcessFailure, local_rank=rank.local_rank, pid=rank.process.pid, exitcode=exit_code)

@@ -56,6 +56,11 @@ class LocalWorkers:
         spares: int,
         wait_notice: WaitNotice,
     ) -> None:
+        """Take over the running workers of torch's `context`, and prepare spares and restarts for them.
+
+        `spares` is how many standbys to keep; there are none without the write sandbox. `wait_notice` words the
+        messages for a job that waits for workers.
+        """
         self.ranks = LocalRanks(context, program, service)
         if not seal.is_available() and not os.environ.get(OWN_PROCESSES):
             agent_log.error("there is no standby, as %s", seal.UNAVAILABLE)
@@ -97,13 +102,20 @@ class LocalWorkers:
         return None
 
     def fall_back_on_probation(self) -> bool:
-        """Start the script again as under torchrun if the job has failed on probation; return whether it does."""
+        """Start the script again as under torchrun if the job has failed on probation; return whether it does.
+
+        Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
+        elaswave's.
+        """
         # A script that catches an error and exits leaves its loop first, which finishes the job.
         has_succeeded = self.ranks.is_job_finished and not self._has_failed_after_loop
         return not has_succeeded and self.rounds.fall_back_on_probation()
 
     def _check_successor(self) -> None:
-        """Tell the job if it waits for a successor of the main worker that this node will not start."""
+        """Tell the job to stop waiting for a successor of the main worker if this node will not start one.
+
+        A successor is a new process that runs the script's setup as the main worker.
+        """
         service = self.ranks.service
         awaited = None if service.view is None else service.view.successor
         if awaited is not None and awaited.node_id == service.node_id:
@@ -182,6 +194,7 @@ class LocalWorkers:
         self.ranks.warn(f"{problem}. Give the job more, or use fewer workers or loader processes on this node")
 
     def _replace_if_due(self, rank: Rank, due_s: float) -> None:
+        """Give a rank a spare or a new process once the time `due_s` has come; retire it if the job has finished."""
         waited_s = SYSTEM.monotonic() - due_s
         if self.ranks.is_job_finished and not self.rounds.keeps_processes:
             self.ranks.retire(rank)
@@ -256,6 +269,7 @@ class LocalWorkers:
         rank.successor_variables = successor.variables_after(rank.process.mailbox, rank.successor_variables)
 
     def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
+        """Collect the facts about the end of a rank's process from which the restart policy decides."""
         has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
         return WorkerEnd(
             exit_code=exit_code,
@@ -269,6 +283,7 @@ class LocalWorkers:
             self.ranks.error_printer.show(_describe(rank), report)
 
     def _explain_exit(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
+        """Tell the user why a rank's process has ended, if it has left no report, or won't be replaced any more."""
         service = self.ranks.service
         if report is None:
             why = service.why_killed(rank.process.worker_id)
@@ -282,7 +297,10 @@ class LocalWorkers:
             agent_log.warning("%s is not replaced any more, as %s", _describe(rank), why)
 
     def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
-        """Report a worker's failure, but only one that could happen to the members as well."""
+        """Report a worker's failure to the job's primary node, which decides whether repeated failures end the job.
+
+        Only failures that could happen to the members as well are reported.
+        """
         was_catching_up = report is not None and report.lacks_state and exit_code != EXIT_REFUSED
         if was_catching_up or exit_code in (EXIT_FENCED, EXIT_ORPHAN, EXIT_DIFFERS):
             return
@@ -299,6 +317,7 @@ class LocalWorkers:
         self.ranks.service.failed(failed)
 
     def _give_up(self, rank: Rank, why: str, report: ExitReport | None) -> None:
+        """Stop restarting a failed rank, and keep its error for the job's result; log `why` if it left no report."""
         message = self.ranks.give_up(rank, why)
         if report is None:
             reason = message.removeprefix(f"{self.ranks.describe_exit(rank.process)}: ")  # its death has its own line
@@ -380,6 +399,7 @@ class LocalWorkers:
 
 
 def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:
+    """Return whether the main worker's successor has failed before it had the state, on sound hardware."""
     return bool(rank.successor_variables) and report.lacks_state and not report.is_faulty
 
 

@@ -30,6 +30,10 @@ class MemoryGuard:
     """
 
     def __init__(self, has_rank: Callable[[str], bool]) -> None:
+        """Prepare a guard without standbys; its thread starts with the first one.
+
+        `has_rank` tells whether the standby with a worker id has become a worker, and so must not be killed.
+        """
         self.are_workers_measured = False
         self._has_rank = has_rank
         self._gauge = MemoryGauge()
@@ -95,6 +99,7 @@ class MemoryGuard:
             self._thread.join(STOP_TIMEOUT_S)
 
     def _measure(self, workers: Sequence[WorkerProcess]) -> None:
+        """Update the largest peak memory of any worker, which is the size that a standby is expected to reach."""
         self._worker_bytes = max([self._worker_bytes, *(host_memory.peak_bytes(worker.pid) for worker in workers)])
 
     def _room(self) -> Room:
@@ -103,6 +108,7 @@ class MemoryGuard:
     # -- in its own thread -------------------------------------------------------------------------------------
 
     def _run(self) -> None:
+        """Check the memory in the guard's thread until `close`, sleeping while there is no standby."""
         with self._changed:
             while not self._is_closed:
                 self._changed.wait(self._check() if self._standbys else None)

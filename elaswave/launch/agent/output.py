@@ -47,10 +47,12 @@ class WorkerLogs:
         self._tails: list[tail_log.TailLog] = []
 
     def for_restart(self, local_rank: int, count: int) -> OutputPaths:
+        """Return the log and error files for a rank's restart number `count`, and create the logs' folders."""
         paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
         return _writable(OutputPaths(*(_numbered(path[local_rank], count) for path in paths)))
 
     def for_spare(self, count: int) -> OutputPaths:
+        """Return the log and error files for the node's spare number `count`, and create the logs' folders."""
         context = self._context
         error_file = Path(context.error_files[0])
         if str(error_file) != os.devnull:
@@ -74,6 +76,7 @@ class WorkerLogs:
             tail.stop()
 
     def _follow_new_file(self, local_rank: int, old_path: str, path: str) -> None:
+        """Replace each of torch's threads that echo a rank's log at `old_path` by one that echoes `path`."""
         for tail in [*_tails_of(self._context), *self._tails]:
             if tail._log_files.get(local_rank) != old_path:
                 continue
@@ -145,6 +148,10 @@ class ErrorPrinter:
     _counts_by_kind: Counter[str] = field(default_factory=Counter)
 
     def line(self, who: str, report: ExitReport) -> str:
+        """Count the error with which the process `who` has ended, and return the text to print for it.
+
+        Only the first error of a kind gets its traceback.
+        """
         kind = error_kind_of(report.error)
         self._counts_by_kind[kind] += 1
         count = self._counts_by_kind[kind]
@@ -221,6 +228,7 @@ class MonitorProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, run_folder: Path) -> None:
+        """Start the server of the monitoring page for a run, replacing an earlier one; none without an address."""
         self.stop()
         if not self._listen:
             return

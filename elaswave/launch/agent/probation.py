@@ -31,7 +31,10 @@ def resume_setting() -> str:
 
 
 def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
-    """Return the error of a job's first failed worker if a run without elaswave might succeed and lose nothing."""
+    """Return the error of a job's first failed worker if a run without elaswave might succeed and lose nothing.
+
+    Otherwise return None. `resume` is the launcher's value of `checkpoint.resume`.
+    """
     if report is None:
         was_ended = -exit_code in EXTERNAL_SIGNALS or exit_code in (EXIT_FENCED, EXIT_ORPHAN)
         return None if was_ended or resume else ExitReport(error=describe_exit(exit_code))
@@ -56,22 +59,28 @@ class Probation:
         outages.attempt(self._create_file, None)
 
     def _create_file(self) -> None:
+        """Create the file that tells all agents that the job is in its first two steps, unless the job has begun."""
         self._is_over = self._folder is None or has_begun(self._folder)
         if self._folder is not None and not self._is_over:
             (self._folder / PROBATION_FILE).touch()
             self._has_file = True
 
     def _ask_workers(self) -> None:
+        """End the probation if a worker of this node has committed the job's second step."""
         self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
 
     def _is_running(self) -> bool:
+        """Return whether the job is still on probation: no worker, here or on another node, has done two steps."""
         self._ask_workers()
         if self._is_over or self._folder is None:
             return False
         return not self._has_file or outages.attempt(partial(patient_reads.exists, self._folder / PROBATION_FILE), True)
 
     def note_exit(self, process: WorkerProcess, exit_code: int, report: ExitReport | None) -> None:
-        """Note a worker's exit. Only the first failure is kept, as later ones may just follow from it."""
+        """Note a worker's exit, and keep its error if it is the job's first and may have been caused by elaswave.
+
+        Later failures may just follow from the first.
+        """
         self._ask_workers()  # before this one's rank gets another process
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True

@@ -50,7 +50,11 @@ SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for a
 
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
-    """Check all settings before any process is started, and replace torchrun's agent by ours."""
+    """Return the rendezvous handler for `torchrun --rdzv-backend=elaswave`, and replace torchrun's agent by ours.
+
+    All settings are checked first, before any process is started. If the installed torch doesn't let its agent be
+    replaced, each worker gets a supervisor instead.
+    """
     _show_our_errors_plainly()
     require_linux()
     from elaswave.config.given import launcher_overrides
@@ -113,6 +117,7 @@ class ElasticRendezvous(RendezvousHandler):
     """
 
     def __init__(self, params: RendezvousParameters, settings: "Elasticity", flags: TorchrunFlags) -> None:
+        """Work out from torchrun's options where the nodes meet; nothing connects before `next_rendezvous`."""
         from elaswave.run.event_files import JsonlSink
 
         self.settings = settings
@@ -233,9 +238,14 @@ class ElasticRendezvous(RendezvousHandler):
             self._service.stop()
 
     def _folder_of(self, started: str) -> Path:
+        """Return the run folder: the one known before the start, or else that of the job that began at `started`."""
         return self._known_folder or run_folder.of_torchrun(self.get_run_id(), started, os.environ)
 
     def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
+        """Build this node's service of the control plane from the settings, without starting it.
+
+        `former_peers` are the addresses of the nodes that it knew, if it was in the job before.
+        """
         from elaswave.control.detector import Timeouts
         from elaswave.control.protocol.secret import job_secret
         from elaswave.control.protocol.tls import Tls
@@ -283,6 +293,7 @@ class ElasticRendezvous(RendezvousHandler):
         return int(str(determine_local_world_size(str(workers))))
 
     def _bind_address(self) -> str:
+        """Choose the address at which this node and its workers listen, and print any warnings about that choice."""
         from torch.distributed import is_nccl_available
 
         from elaswave.launch.agent import link_address
@@ -316,6 +327,7 @@ class ExitBarrier:
         """Do nothing: no process reads the value."""
 
     def wait(self, _keys: list[str], *_: object) -> None:
+        """Wait until the job's other workers have ended, where torchrun's agent would wait for keys of its store."""
         self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
 
 
@@ -336,6 +348,10 @@ def _explain_master(host: str, port: int, node_rank: int) -> None:
 
 
 def _settings_of(params: RendezvousParameters, flags: TorchrunFlags) -> "Elasticity":
+    """Return the agent's elasticity settings from `--rdzv-conf`, the environment and the built-in trainer's config.
+
+    torchrun's own timeouts replace defaults that are shorter.
+    """
     from elaswave.launch.launch_settings import elasticity_of
 
     module_words = flags.script_words if flags.module and "PYTHON_EXEC" not in os.environ else []

@@ -24,6 +24,10 @@ class ScriptErrors:
         self._undone_task: ExitReport | None = None
 
     def add(self, rank: Rank, report: ExitReport) -> None:
+        """Keep a worker's exception if it may later make the job count as failed, though the others go on.
+
+        That holds for one before a rank's first step, and for one after a step's batches, in code that nobody repeats.
+        """
         if not rank.is_replacement and report.step <= 0:
             self._start_errors[rank.local_rank] = report.error
         if report.computed_step >= 0 and not report.lacks_state:
@@ -34,10 +38,10 @@ class ScriptErrors:
                 self._of_main_task[rank.local_rank] = report
 
     def note_given_up(self, rank: Rank, report: ExitReport) -> None:
-        """Note the main worker's task as undone if its replacement is given up with the same traceback.
+        """Make the job count as failed if a given-up replacement has the same traceback as the main worker before it.
 
-        The replacement of a script's rank 0 repeats that task while it catches up, so it fails there without being a
-        member.
+        The main worker's task after a step, such as a save, is then left undone. The replacement of a script's rank 0
+        repeats that task while it catches up, so it fails there without being a member.
         """
         first = self._of_main_task.get(rank.local_rank)
         if first is not None and report.lacks_state and report.is_main and report.trace == first.trace:

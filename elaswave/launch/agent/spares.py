@@ -38,6 +38,7 @@ class Spares:
     """Keeps `wanted_count` spares running, while any rank has restarts left and the memory has room for them."""
 
     def __init__(self, ranks: LocalRanks, wanted_count: int, max_restarts: int) -> None:
+        """Prepare to keep `wanted_count` spares, or none if the ranks have different commands; `poll` starts them."""
         self._ranks = ranks
         self._wanted_count = wanted_count if ranks.have_same_command else 0
         self._max_restarts = max_restarts
@@ -101,9 +102,10 @@ class Spares:
         return any(spare.is_copy or (is_training and waited_s < READY_WITHIN_S) for spare in self._spares)
 
     def note_failure(self, report: ExitReport | None) -> None:
-        """Adapt later spares to a failure that may come from running in a fork, or without a GPU.
+        """Change how later spares start after a failure that may come from running in a fork, or without a GPU.
 
-        Copies are then not adopted any more, or standbys wait for their rank at the framework's import.
+        After an error in a replay, forks of spares are not adopted any more. After an error without a GPU, standbys
+        wait for their rank at the framework's import.
         """
         if report is None:
             return
@@ -125,6 +127,7 @@ class Spares:
             self._ranks.service.forget(worker_id)
 
     def start_no_more(self) -> None:
+        """Stop starting and adopting spares for good; the running ones stay."""
         self._wanted_count = 0
         self._adopts_copies = False
 
@@ -161,6 +164,7 @@ class Spares:
         return any(rank.history.restarts < self._max_restarts for rank in self._ranks)
 
     def _is_copy_pending(self) -> bool:
+        """Return whether a spare that has taken a rank will leave a fork of itself to be adopted as the next spare."""
         return self._adopts_copies and bool(self._copies.pending(self._spare_pids))
 
     def _bury_guarded(self) -> None:
@@ -179,6 +183,7 @@ class Spares:
         self._ranks.warn(f"{problem}; this node starts no other. {WITHOUT_STANDBY}")
 
     def _handle_exit(self, spare: _Spare, exit_code: int) -> None:
+        """Clean up after a spare that has ended without a rank, and start no more if the restart policy says so."""
         service = self._ranks.service
         self._remove(spare)
         service.forget(spare.process.worker_id)
@@ -242,6 +247,7 @@ class Spares:
                 self._ranks.warn(f"no {'further ' * bool(self._spares)}standby fits into memory: {problem}{outcome}")
 
     def _start(self, copy: socket.socket | None) -> None:
+        """Start a spare with the last rank's command, or adopt the former spare's fork that waits at `copy`."""
         self._started_count += 1
         destination = self._ranks.logs.for_spare(self._started_count)
         *_, last_rank = self._ranks  # scripts do more on rank 0

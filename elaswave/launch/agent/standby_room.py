@@ -41,6 +41,10 @@ class Room:
 
 
 def room_in(pools: Sequence[MemoryPool], *, are_workers_measured: bool) -> Room:
+    """Return the free memory and the reserve of the pool (machine or control group) that has the least to spare.
+
+    The reserve, which standbys must leave free, is larger until the workers' size is measured.
+    """
     share = RESERVE_SHARE if are_workers_measured else EARLY_RESERVE_SHARE
     least_bytes = RESERVE_MIN_BYTES if are_workers_measured else EARLY_RESERVE_MIN_BYTES
     rooms = (Room(pool=pool, reserve_bytes=max(least_bytes, int(share * pool.limit_bytes))) for pool in pools)

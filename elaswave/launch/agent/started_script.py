@@ -104,6 +104,10 @@ class StartedScript:
     """
 
     def __init__(self, words: Sequence[str]) -> None:
+        """Read the program of `python WORDS...`, and scan what it imports, without running it.
+
+        Raises ConfigError for a wrong variable about restarts.
+        """
         self.words = tuple(words)
         self.imports = ScriptImports()
         self._program = ""
@@ -131,7 +135,10 @@ class StartedScript:
 
     @property
     def board(self) -> Board:
-        """The board for the script's steps and saves. It is made at its first use, when the run folder is known."""
+        """The memory in which workers tell this agent of the script's steps and saves.
+
+        It is made at its first use, when the run folder is known.
+        """
         if self._board is None:
             self._board = Board.create()
             self._board.reset(stored_record.first_record(self.words))
@@ -158,6 +165,10 @@ class StartedScript:
         return {FACTS_VARIABLE: json.dumps(asdict(facts))}
 
     def _copy_path(self) -> str:
+        """Return the path of an in-memory copy of the script's text; empty if there is no text, as for a module.
+
+        Workers run that copy, so that later edits of the file don't reach replacements.
+        """
         if self._text is None:
             return ""
         if self._copy_descriptor is None:
@@ -190,6 +201,7 @@ def _imports_of_script(script: str, text: bytes) -> ScriptImports:
 
 
 def _imports_of_module(name: str, arguments: Sequence[str]) -> ScriptImports:
+    """Scan what `python -m NAME ARGUMENTS...` will import, so that the fork server can import it ahead."""
     scanner = _ImportScanner(os.getcwd())
     scanner.import_module(name)
     scanner.modules = [module for module in scanner.modules if module != name]  # it runs as `__main__`
@@ -233,6 +245,7 @@ class _ImportScanner:
         self._files_read = set[Path]()
 
     def imports(self) -> ScriptImports:
+        """Return the result of the scan: the modules to import ahead, and the variables that may affect them."""
         may_set_variables = self._has_changed_imports or self._variables_in_functions  # which may say how to compile
         modules = [*self.modules, COMPILER] if self._compiles and not may_set_variables else self.modules
         variables = self._variables if self._has_imported_torch else self._variables | self._variables_in_functions
@@ -301,6 +314,10 @@ class _ImportScanner:
             self._read_statement(statement, package)
 
     def _read_statement(self, statement: ast.stmt, package: str) -> None:
+        """Follow the imports of a top-level statement, and note the environment variables that it sets.
+
+        `package` is that of its file, for relative imports.
+        """
         if isinstance(statement, ast.Import):
             for alias in statement.names:
                 self.import_module(alias.name)
@@ -357,7 +374,11 @@ def _variable_name(node: ast.AST) -> str:
 
 
 def run(words: Sequence[str]) -> None:
-    """Do what `python WORDS...` does: in the write sandbox if this process comes late, and elastic if unedited."""
+    """Run a worker's script or module as `python WORDS...` would.
+
+    A process that repeats what other workers have done enters the write sandbox first. A script that doesn't import
+    elaswave gets the hooks that make it elastic.
+    """
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     _print_whole_lines()
     arrival.seal_if_late()

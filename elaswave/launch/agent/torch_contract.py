@@ -78,6 +78,7 @@ def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:
 
 
 def _check(requirement: Requirement) -> str | None:
+    """Return a line that says how the installed torch fails a requirement; None if it meets it."""
     where = f"torch {torch.__version__}: {requirement.module}.{requirement.path}"
     try:
         attribute: Any = importlib.import_module(requirement.module)

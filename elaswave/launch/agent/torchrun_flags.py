@@ -99,7 +99,10 @@ def wished_index(flags: TorchrunFlags, min_nodes: int) -> int:
 
 
 def longer_timeouts(flags: TorchrunFlags, settings: Elasticity, environ: Mapping[str, str]) -> dict[str, float]:
-    """Return torchrun's own timeouts by setting, where they allow more time and the user has left the setting alone."""
+    """Return the elasticity settings to take from the timeouts that the user has given to torchrun, by name.
+
+    Such a timeout counts only if it is longer than the setting, and the user has left that setting alone.
+    """
     pairs = (pair.partition("=") for pair in flags.rdzv_conf.split(","))
     conf = {key.strip(): value.strip() for key, _, value in pairs}
     given = {
@@ -114,7 +117,10 @@ def longer_timeouts(flags: TorchrunFlags, settings: Elasticity, environ: Mapping
 
 
 def as_typed(argv: Sequence[str], flags: TorchrunFlags, environ: Mapping[str, str]) -> tuple[str, str]:
-    """Return the backend and the job's name that the user has given, before anything has overridden them."""
+    """Return the rendezvous backend and the job's name as the user has given them in `argv` or `PET_*` variables.
+
+    torchrun's `--standalone` overrides both in the parsed flags.
+    """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--rdzv-backend", "--rdzv_backend", nargs="?", default=environ.get("PET_RDZV_BACKEND", ""))
     parser.add_argument("--rdzv-id", "--rdzv_id", nargs="?", default=environ.get("PET_RDZV_ID"))

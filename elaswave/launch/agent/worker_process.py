@@ -40,6 +40,7 @@ class Program:
     """
 
     def __init__(self, command: Sequence[str]) -> None:
+        """Read the script of torchrun's `command`, and start the fork server and the listing of the node's GPUs."""
         require_memfd()
         self.command_length = len(command)
         self.script = StartedScript(_words_of(command))
@@ -94,6 +95,10 @@ class WorkerProcess(SubprocessHandler):
     def __init__(
         self, program: Program, env: Mapping[str, str], copy: socket.socket | None = None, **options: Any
     ) -> None:
+        """Start the process with a new worker id, and with a mailbox in which it leaves facts for this agent.
+
+        With `copy`, the connection of a former spare's fork, that fork is adopted instead.
+        """
         self.worker_id = secrets.token_hex(6)
         self.mailbox = Mailbox()
         self.marks = Marks(self.worker_id, self.mailbox)
@@ -108,7 +113,10 @@ class WorkerProcess(SubprocessHandler):
             raise
 
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
-        """Adopt the understudy's copy if there is one; otherwise fork from the fork server, or start a new process."""
+        """Create the process: adopt a former spare's fork if one was given, or use the fork server, or start Python.
+
+        This overrides the method in which torch calls `Popen`.
+        """
         stdout = 1 if self._stdout is None else self._stdout.fileno()
         stderr = 2 if self._stderr is None else self._stderr.fileno()
         if self._copy_connection is not None:
@@ -160,6 +168,7 @@ class WorkerProcess(SubprocessHandler):
             os.kill(self.pid, number)
 
     def kill(self) -> None:
+        """Kill the process with all that it has started, wait for it, and release its mailbox, sandbox and logs."""
         if self.exit_code is not None:
             self.mailbox.close()  # torch may have reaped it
             return

@@ -47,6 +47,7 @@ class Board:
         self._write(_START_PAGE, json.dumps(to_json(record)).encode())
 
     def record_at_start(self) -> ResumeRecord:
+        """Return what the agent knew of the script's steps and checkpoints when it started the present processes."""
         return self._read_record(_START_PAGE) or ResumeRecord()
 
     def post_record(self, record: ResumeRecord) -> None:
@@ -57,6 +58,7 @@ class Board:
         return self._read_record(_RECORD_PAGE)
 
     def post_steps(self, count: int, t: float) -> None:
+        """Publish for the agent how many steps this process has taken, and the wall time `t` of the last one."""
         self._write(_STEPS_PAGE, _STEPS.pack(count, t))
 
     def steps(self) -> tuple[int, float]:
@@ -71,6 +73,7 @@ class Board:
         self._write(_FIRST_SAVES_PAGE + local_rank, content)
 
     def saves(self, local_rank: int) -> list[Save]:
+        """Return the path and the staging folder of each `torch.save` that a rank has begun and not finished."""
         return [(path, folder) for path, folder in json.loads(self._read(_FIRST_SAVES_PAGE + local_rank) or "[]")]
 
     def _read_record(self, page: int) -> ResumeRecord | None:
@@ -81,6 +84,10 @@ class Board:
         os.pwrite(self._descriptor, _HEADER.pack(len(content), zlib.crc32(content)) + content, page * PAGE_BYTES)
 
     def _read(self, page: int) -> bytes:
+        """Return the content of a page of the shared memory; empty if it has none, or its checksum keeps failing.
+
+        The checksum fails while another process writes the page.
+        """
         for _ in range(READ_TRIES):
             data = os.pread(self._descriptor, PAGE_BYTES, page * PAGE_BYTES).ljust(_HEADER.size, b"\0")
             length, checksum = _HEADER.unpack_from(data)

@@ -81,6 +81,7 @@ def _why_restart_is_useless(end: WorkerEnd) -> str:
 
 
 def _history_after(history: RestartHistory, end: WorkerEnd) -> RestartHistory:
+    """Return the history with one more restart, and with updated counts of failed starts and of equal errors."""
     is_failed_start = not end.has_joined and end.exit_code != EXIT_FENCED
     is_same_error = bool(end.error_kind) and end.error_kind == history.error_kind and not end.has_progressed
     return RestartHistory(
@@ -92,6 +93,7 @@ def _history_after(history: RestartHistory, end: WorkerEnd) -> RestartHistory:
 
 
 def _limit_reached(end: WorkerEnd, history: RestartHistory, max_restarts: int) -> str:
+    """Return why a process has failed too often to be restarted again; empty if it hasn't."""
     if history.same_errors >= SAME_ERRORS_MAX:
         return f"it has ended in this way {history.same_errors} times in a row"
     if end.exit_code > 0 and history.failures >= FAILURES_MAX:

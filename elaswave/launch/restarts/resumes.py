@@ -91,9 +91,14 @@ class ResumeRecord:
 
 
 def judge(record: ResumeRecord, before_step: Fingerprint, steps_taken: int = 0) -> tuple[Verdict, int]:
-    """Return how a start has begun, and after which step, by the fingerprint that it has before a step.
+    """Decide whether a restarted script has loaded a checkpoint, by comparing its weights with the recorded ones.
 
-    `steps_taken` counts the steps of this process before that fingerprint.
+    Return the verdict, and the step from which the script goes on.
+
+    Args:
+        record: the fingerprints of the script's initial weights and of its checkpoints.
+        before_step: the fingerprint of the weights and the optimizer just before a step.
+        steps_taken: the steps of this process before that fingerprint.
     """
     # Distributed checkpoints create an optimizer's state by an empty step, which its counter includes.
     loaded_counter = before_step.counter if before_step.counter > steps_taken + 1 else 0
@@ -121,7 +126,7 @@ def _saves_state(record: ResumeRecord) -> bool:
 
 
 def begun(record: ResumeRecord, verdict: Verdict, beginning: Saved) -> ResumeRecord:
-    """Return the record of a start that has begun to train.
+    """Return the record updated for a script that has begun to train, at the step and weights of `beginning`.
 
     Checkpoints of later steps are dropped: they belong to a training that was given up.
     """
@@ -196,6 +201,7 @@ def describe_plan(resume_args: str, *, is_checked: bool) -> str:
 
 
 def describe_restart(record: ResumeRecord, script: str) -> str:
+    """Return the message that tells the user from which step a restarted script goes on, and how many are lost."""
     if record.lost_steps is None:
         return f"{script} restarted with weights that were not seen before: it is not known whether it has resumed"
     lost = f"{counted(record.lost_steps, 'step')} {'is' if record.lost_steps == 1 else 'are'} lost"
@@ -205,6 +211,7 @@ def describe_restart(record: ResumeRecord, script: str) -> str:
 
 
 def describe_stop(record: ResumeRecord, script: str, resume_args: str) -> str:
+    """Return the error, with remedies, for a script that was stopped as it restarted without its checkpoint."""
     added = shlex.join(arguments_for(record, resume_args))
     despite = f", although it was given {added}" if added else ""
     return (

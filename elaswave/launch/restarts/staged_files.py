@@ -87,6 +87,7 @@ class StagedFile:
             shutil.copyfile(staged, self.target)
 
     def is_unpublished(self) -> bool:
+        """Return whether the new content still lies in the staging folder, and has not been renamed to the target."""
         return any(self.folder.glob("*.partial"))
 
     def clean_up(self) -> None:

@@ -62,7 +62,10 @@ def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
 
 
 def _flush(descriptors: Collection[int], *, is_text_asked: bool = False) -> set[int]:
-    """Write what Python has buffered for these files, before it would go elsewhere; returns those that hold text."""
+    """Flush Python's buffers for these descriptors before they are redirected; return those of plain text files.
+
+    With `is_text_asked`, the caller needs that result, so files that `gc.freeze()` hides are searched, too.
+    """
     files = _python_files(descriptors)
     unknown = {*descriptors} - {file.fileno() for file in files} - _diverted
     if is_text_asked and any(_flags(descriptor) == os.O_WRONLY for descriptor in unknown) and gc.get_freeze_count():
@@ -76,6 +79,7 @@ def _flush(descriptors: Collection[int], *, is_text_asked: bool = False) -> set[
 
 
 def _python_files(descriptors: Collection[int]) -> list[Any]:
+    """Return the buffered file objects that use these descriptors, found by searching Python's heap."""
     files = []
     for file in live_instances(io.TextIOWrapper, *BUFFERED_BINARY_TYPES) if descriptors else ():
         with contextlib.suppress(OSError, ValueError, AttributeError):
@@ -85,7 +89,10 @@ def _python_files(descriptors: Collection[int]) -> list[Any]:
 
 
 def divert_open_logs(left_alone: Collection[int]) -> None:
-    """Redirect the files that are open for writing only to stand-ins, except the descriptors in `left_alone`."""
+    """Redirect the files that are open for writing only to stand-ins, so that a replay adds nothing to real logs.
+
+    A stand-in is the write sandbox's private version of a file. The descriptors in `left_alone` stay as they are.
+    """
     paths = _open_logs(lambda descriptor, _: descriptor in left_alone)
     _flush(paths)
     for descriptor, path in paths.items():
@@ -121,7 +128,10 @@ class _OpenStandIn:
         return any("POSIX" in Path(f"/proc/self/fdinfo/{descriptor}").read_text() for descriptor in self.descriptors)
 
     def fits_real_file(self) -> bool:
-        """Return whether all that the writer remembers of the stand-in, such as an index, holds for the real file."""
+        """Return whether a writer can go on in the real file, after it has written to the sandbox's stand-in for it.
+
+        All that it remembers of the stand-in, such as an index, must hold for the real file.
+        """
         if any(mapping.protection & mmap.PROT_WRITE for mapping in self.mappings):
             return not os.path.exists(self.content) or os.path.getsize(self.content) == self.path.stat().st_size
         header = _header(self.content)
@@ -132,6 +142,7 @@ class _OpenStandIn:
         return filecmp.cmp(self.content, self.path, shallow=False)
 
     def move_to(self, path: Path) -> None:
+        """Point all descriptors and memory mappings of this stand-in to the file at `path`, at the same positions."""
         for descriptor in self.descriptors:
             _reopen(descriptor, path, os.lseek(descriptor, 0, os.SEEK_CUR))
         for mapping in self.mappings:
@@ -139,7 +150,9 @@ class _OpenStandIn:
 
 
 def restore_real_files() -> dict[Path, Path]:
-    """Put real files in the place of all open stand-ins; returns the new names of those that can't be continued.
+    """Point all files that are open in the write sandbox to the real files, as the process leaves the sandbox.
+
+    Return, by real path, the new names of the stand-ins (the sandbox's versions) that can't be continued there.
 
     Text, and whatever is appended, continues at the end of the real file. Any other file continues there only if its
     writer can't tell the difference. Otherwise, as with HDF5, Parquet or gzip, the stand-in becomes a file beside the
@@ -172,6 +185,7 @@ def restore_real_files() -> dict[Path, Path]:
 
 
 def _open_stand_ins() -> list[_OpenStandIn]:
+    """Return the stand-ins, the sandbox's versions of files, that this process has open or mapped for writing."""
     by_location = dict[str, _OpenStandIn]()
     for descriptor, status in open_descriptors():
         location = os.readlink(link_of(descriptor))
@@ -202,6 +216,7 @@ def _reopen(descriptor: int, path: Path, position: int | None) -> None:
 
 
 def _map_again(mapping: _Mapping, path: Path) -> None:
+    """Replace a shared memory mapping by one of the file at `path`, at the same address."""
     map_memory = ctypes.CDLL(None).mmap
     map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     with path.open("r+b") as file:
@@ -210,6 +225,10 @@ def _map_again(mapping: _Mapping, path: Path) -> None:
 
 
 def _new_name(path: Path, renamed: dict[Path, Path]) -> Path:
+    """Return a free name beside `path`, such as `data.2.h5`, for content that can't be continued in the real file.
+
+    `renamed` has the names chosen so far, so that a database's journal follows its database.
+    """
     for old_path, new_path in renamed.items():
         if str(path).startswith(f"{old_path}-"):  # a database finds its journal by such a name
             return Path(str(path).replace(str(old_path), str(new_path), 1))

@@ -28,15 +28,16 @@ SHARING_ATTEMPTS = 5
 
 
 def original_of(path: str) -> Path | None:
-    """Return the real path that a stand-in stands for; None for any other path."""
+    """Return the real path for which the write sandbox has put a stand-in file at `path`; None for any other path."""
     match = STAND_IN.search(path)
     return None if match is None else Path(match[1])
 
 
 def compiler_caches(environ: Mapping[str, str]) -> list[str]:
-    """Return the cache folders of Triton, Inductor, torch's extensions, CUDA and the Hugging Face Hub.
+    """Return the cache folders that a process may write to from within the write sandbox.
 
-    transformers downloads kernels at the first `model.train()`, and takes others without a word if that fails.
+    They are those of Triton, Inductor, torch's extensions, CUDA and the Hugging Face Hub. transformers downloads
+    kernels at the first `model.train()`, and takes others without a word if that fails.
     """
     home = environ.get("HOME") or os.path.expanduser("~")
     caches = environ.get("XDG_CACHE_HOME") or f"{home}/.cache"
@@ -81,7 +82,7 @@ def _name_prefix() -> str:
 
 
 def remove_abandoned_folders() -> None:
-    """Remove the stand-ins of all processes that have ended in their sandbox."""
+    """Remove the temporary folders of write sandboxes whose processes have ended, and so hold no lock on them."""
     with contextlib.suppress(OSError):
         for path in Path(_temporary_folder()).glob(f"{_name_prefix()}*"):
             with contextlib.suppress(OSError):
@@ -120,6 +121,13 @@ class SandboxFolder:
 
     @classmethod
     def create(cls, job_paths: Sequence[str], *, may_create: bool, began_file: Path | None = None) -> Self:
+        """Create and lock the temporary folder of a new write sandbox.
+
+        Args:
+            job_paths: prefixes of the paths that stay writable, as elaswave itself writes them.
+            may_create: whether the sandboxed processes may create real files that are missing.
+            began_file: a file that must exist before they create any.
+        """
         with outside_of_sandbox():
             remove_abandoned_folders()
             hidden = Path(tempfile.mkdtemp(prefix=f".{PREFIX}", dir=_temporary_folder()))
@@ -141,10 +149,12 @@ class SandboxFolder:
         return cls(Path(inherited), None) if inherited.endswith(f"-{os.getpid()}") else None
 
     def _list_writable(self, job_paths: Sequence[str]) -> None:
+        """Write the list of path prefixes that the sandbox leaves writable: `job_paths` and the compilers' caches."""
         paths = [*map(os.path.realpath, job_paths), *compiler_caches(os.environ)]
         (self.path / "writable").write_bytes(b"".join(os.fsencode(path) + b"\0" for path in paths))
 
     def library_to_preload(self) -> str:
+        """Return the path of the sandbox's library for LD_PRELOAD; a link if that path has spaces or colons."""
         path = str(library.path(library.SEAL))
         if not re.search(r"[\s:]", path):
             return path
@@ -163,7 +173,10 @@ class SandboxFolder:
         self._replay_began_ns = (self.path / "writable").stat().st_mtime_ns
 
     def prune(self) -> None:
-        """Forget the oldest stand-ins of the replay, which may save a thousand checkpoints."""
+        """Delete the oldest files that a replay of steps has written into the sandbox, beyond the limits.
+
+        A replay may save a thousand checkpoints.
+        """
         if not os.path.lexists(grown := self.path / "grown"):
             return
         with outside_of_sandbox():
@@ -178,6 +191,10 @@ class SandboxFolder:
                         path.parent.rmdir()
 
     def _written_in_replay(self, paths: Iterator[Path], tolerance_ns: int = 0) -> Iterator[tuple[int, int, Path]]:
+        """Yield the time, size and path of each of these files that was modified since the replay of steps began.
+
+        With `tolerance_ns`, a file must be newer by at least that much.
+        """
         for path in paths if self._replay_began_ns is not None else ():
             with contextlib.suppress(OSError):
                 status = path.lstat()
@@ -185,6 +202,7 @@ class SandboxFolder:
                     yield status.st_mtime_ns, status.st_size, path
 
     def temporary_files(self) -> Iterator[Path]:
+        """Yield the temporary files that the sandbox's processes have made, also those in their temporary folders."""
         for mark in (self.path / "private").iterdir():
             path = mark.readlink()
             yield from [path] if path.is_file() else _files_in(path)
@@ -206,6 +224,7 @@ class SandboxFolder:
                 path.unlink()
 
     def release(self) -> None:
+        """Close this process's lock on the folder, without removing the folder."""
         if self._lock is not None:
             with contextlib.suppress(OSError):
                 os.close(self._lock)

@@ -60,9 +60,10 @@ class FileHistory:
         return self._folder is not None
 
     def watch(self, run_folder: Path, job_paths: Sequence[str]) -> None:
-        """Turn the file history on; call this before the script's first line.
+        """Begin to record which files the training changes, so that a new worker's setup can see them as they were.
 
-        `job_paths` are the beginnings of the paths that elaswave itself writes.
+        Call this before the script's first line. `job_paths` are the beginnings of the paths that elaswave itself
+        writes.
         """
         if self.is_on or library.load(library.FILE_HISTORY) is None:
             return
@@ -88,7 +89,10 @@ class FileHistory:
             self._apply()
 
     def begin_training(self, index: int) -> None:
-        """End the setup of a training, as the script comes to its steps, or to their replay."""
+        """Note that the script has come to the steps of training number `index`, or to their replay.
+
+        This ends that training's setup, and publishes which files the setup has read.
+        """
         compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._num_begun else None
         if compiled is None or self._folder is None:
             return
@@ -137,11 +141,13 @@ class FileHistory:
 
 
 def _why_incomplete(folder: Path) -> str:
+    """Return why the file history in `folder` lacks an earlier version of a file; empty if it lacks none."""
     lost = [link.readlink() for record in folder.iterdir() if (link := record / "lost").is_symlink()]
     return f"the run folder had no room for the earlier {lost[0]}" if lost else ""
 
 
 def _recorded_paths(record: Path) -> Iterator[str]:
+    """Yield the real paths of the files that a training has replaced or created, from its folder in the history."""
     for root in (record / "old", record / "new"):
         for folder, _, names in os.walk(root):
             for name in names:
@@ -149,6 +155,7 @@ def _recorded_paths(record: Path) -> Iterator[str]:
 
 
 def _publish(folder: Path, reads: bytes) -> None:
+    """Store `reads`, the filter of the files that a setup has read, by its digest: equal ones share a file."""
     folder.mkdir(parents=True, exist_ok=True)
     write_file(folder / hashlib.sha256(reads).hexdigest()[:16], lambda path: path.write_bytes(reads))
 

@@ -133,9 +133,10 @@ def end() -> None:
 
 @contextlib.contextmanager
 def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
-    """Yield the variables with which programs share one sandbox, and create no file.
+    """Create one write sandbox for all processes of a trial run, and yield the variables that put programs into it.
 
-    The programs must end within this context.
+    The programs create no real file, and must end within this context. `job_paths` are prefixes of the paths that stay
+    writable.
     """
     if library.load(library.SEAL) is None:
         raise LaunchError(UNAVAILABLE)
@@ -149,7 +150,10 @@ def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
 
 
 def has_temporary_files() -> bool:
-    """Return whether this process has made temporary files, which it may change or remove under a fork of itself."""
+    """Return whether this process has made temporary files in the write sandbox.
+
+    A fork of it would be unsafe then, as this process may change or remove them.
+    """
     return _folder is not None and any(_folder.temporary_files())
 
 
@@ -182,6 +186,7 @@ def watch_safetensors() -> None:
 
 
 def _patch_safetensors(module_name: str) -> None:
+    """Wrap safetensors' `serialize_file`, so that it writes to the path that the write sandbox chooses."""
     SANDBOXED_SAFETENSORS.check()
     plain_serialize_file = sys.modules[module_name].serialize_file
 
@@ -213,6 +218,7 @@ def _hide_output() -> None:
 
 
 def _show_error(show: Callable[..., object], *error: object) -> None:
+    """Restore the hidden standard streams, then call `show`, the previous `sys.excepthook`."""
     show_output()
     show(*error)
 

@@ -20,6 +20,7 @@ class Override:
     """A method that an `elastic` class inherits from elaswave, in place of that of the `plain` one."""
 
     def __init__(self, plain: type, elastic: type, name: str) -> None:
+        """Begin to watch for assignments to the method `name` of `elastic`, which libraries take for `plain`."""
         self._plain = plain
         self._elastic = elastic
         self.name = name

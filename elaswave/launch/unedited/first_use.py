@@ -68,6 +68,7 @@ def note_joined() -> None:
 
 
 def _watch_module(name: str) -> None:
+    """Wrap the entry classes, such as `Trainer`, of a module that was just imported, to notice their first use."""
     if _is_undecided and frameworks.LAUNCHED not in sys.modules:
         for entry in ENTRIES:
             if entry.module == name:
@@ -85,6 +86,7 @@ def _watch(entry: Entry) -> None:
 
     @wraps(plain_method)
     def first_use(self: Any, *arguments: Any, **options: Any) -> None:
+        """Run an entry class's first method; at the script's first use, make the classes and this object elastic."""
         global _is_undecided
         is_first = _is_undecided and frameworks.LAUNCHED not in sys.modules
         is_late = _is_installed() and type(self) is plain and entry in TRAINERS
@@ -105,10 +107,12 @@ def _watch(entry: Entry) -> None:
 
 
 def _is_installed() -> bool:
+    """Return whether the frameworks' classes have been replaced by the elastic ones in this process."""
     return bool(getattr(sys.modules.get(frameworks.LAUNCHED), "unedited_script", ""))
 
 
 def _stop_watching(but: tuple[Entry, ...] = ()) -> None:
+    """Remove the wrappers that wait for the first use of a framework's class, except from the entries in `but`."""
     for entry in _watched.keys() - but:
         plain, plain_method = _watched.pop(entry)
         if getattr(getattr(plain, entry.method), "__wrapped__", None) is plain_method:  # nothing has replaced it since

@@ -118,7 +118,12 @@ _uses_accelerate = True  # the user's own code imports it, and not only another 
 
 
 def install(*, uses_accelerate: bool, creates_group: bool) -> None:
-    """Make the script that this worker is about to run elastic, or watch it as one that keeps its processes."""
+    """Make the script that this worker is about to run elastic, or watch it as one that keeps its processes.
+
+    Args:
+        uses_accelerate: the user's own code imports accelerate.
+        creates_group: the script creates a process group itself, so it runs as under torchrun.
+    """
     global _uses_accelerate
     if not is_worker():
         return
@@ -158,6 +163,7 @@ def _import_adapter(adapter: Adapter) -> Any:
 
 
 def _watch_loading(_: str) -> None:
+    """Wrap transformers' `from_pretrained` as soon as it is imported, as the model may have to be sharded."""
     with suppress(ConfigError):  # the adapter of a framework that shards the model reports it
         _import_adapter(Adapter(PRETRAINED, internals.PRETRAINED_INTERNALS)).watch_loading()
 
@@ -175,6 +181,7 @@ def _install_integration(name: str) -> None:
 
 
 def _entries_of(name: str) -> Iterator[tuple[Any, str]]:
+    """Yield the class and the name of each method with which a script begins to use the framework's module `name`."""
     for entry in ADAPTERS[name].entries:
         class_name, _, method = entry.partition(".")
         yield from ((kind, method) for kind in resolve(f"{name}:{class_name}"))
@@ -186,6 +193,7 @@ def _install_at_call(name: str, kind: Any, method: str) -> None:
 
     @wraps(plain)
     def install_first(*arguments: Any, **options: Any) -> Any:
+        """Remove this wrapper, install the elastic classes, and then call the framework's own method."""
         if getattr(kind, method) is install_first:  # otherwise a library has wrapped this one, and goes on calling it
             setattr(kind, method, plain)
         try:
@@ -211,6 +219,11 @@ def _install_now(name: str) -> None:
 
 
 def _refuse_calls(kind: Any, method: str, error: ConfigError) -> None:
+    """Replace a method of a framework's class by one that raises `error`, as the framework's release doesn't fit.
+
+    The agent can then start the script again as under torchrun.
+    """
+
     @wraps(getattr(kind, method, kind.__init__))
     def refuse(*_: Any, **__: Any) -> None:
         marks.note_elastic()  # so the agent starts the script again, without the adapters that are installed by now
@@ -220,7 +233,10 @@ def _refuse_calls(kind: Any, method: str, error: ConfigError) -> None:
 
 
 def _replace_classes(name: str) -> None:
-    """Give the module of a framework the elastic classes."""
+    """Replace the classes of the framework's module `name`, such as `Trainer`, by their elastic subclasses.
+
+    Raises ConfigError if the installed release doesn't fit.
+    """
     launched = _import_adapter(Adapter(LAUNCHED, internals.ACCELERATE_INTERNALS))
     launched.unedited_script = _name_of_script()
     if name == "accelerate" and not _uses_accelerate:
@@ -369,9 +385,9 @@ def _call_into_torch() -> str:
 
 
 def _exit_if_ranks_are_pending() -> None:
-    """End this process if the nodes have yet to agree on ranks.
+    """End this process if it needs a process group, for which the nodes have yet to agree on ranks.
 
-    The agent sees the mark, and starts all processes with ranks.
+    It tells the agent so first, and the agent then starts all processes with agreed ranks.
     """
     if os.environ.get(RANKS_PENDING) != "1":
         return

@@ -29,6 +29,7 @@ class Gates:
     """The gates that were closed when this process began."""
 
     def __init__(self, run_folder: Path | None) -> None:
+        """List the run folder's gates: files that hold the script before a step until an injected fault has come."""
         self._by_step: dict[int, list[Path]] = {}
         gates = [] if run_folder is None else outages.attempt(lambda: [*(run_folder / FOLDER).glob("*-*")], [])
         for gate in gates:
@@ -36,7 +37,7 @@ class Gates:
                 self._by_step.setdefault(int(gate.name.partition("-")[0]), []).append(gate)
 
     def wait_at(self, step: int) -> None:
-        """Wait until the gates of a step are open, for at most `WAIT_S`."""
+        """Wait before a step until its injected fault has come, which removes its gate files; at most `WAIT_S`."""
         if gates := self._by_step.pop(step, None):
             deadline = Deadline(WAIT_S)
             while any(map(os.path.exists, gates)) and not deadline.passed():

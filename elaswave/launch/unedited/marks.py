@@ -50,6 +50,7 @@ def note_group() -> bool:
 
 
 def note_elastic() -> None:
+    """Tell the agent, once, that the script has used an elastic class, so that its workers are replaced singly."""
     if os.environ.pop(OWN_MARK, ""):
         mailbox.post(Topic.MARK, Mark.ELASTIC)
 
@@ -85,7 +86,11 @@ class Marks:
         return Mark.GROUP in posted and Mark.ELASTIC not in posted
 
     def record(self) -> None:
-        """Write the worker's new marks to the run folder, as soon as that can be written."""
+        """Write to the run folder whether the worker's script has created a process group or become elastic.
+
+        `elaswave run` and Slurm's requeues read that later. It is written when it changes, as soon as the storage
+        allows.
+        """
         posted = self._posted
         if posted == self._recorded or (folder := run_folder.current_run_folder()) is None:
             return
@@ -106,6 +111,7 @@ class Marks:
 
 
 def any_keeps_processes(folder: Path) -> bool:
+    """Return whether the run in `folder` has had a worker whose unedited script never became elastic."""
     return any(mark.suffix != ELASTIC for mark in (folder / FOLDER).glob("*"))
 
 

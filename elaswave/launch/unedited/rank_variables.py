@@ -65,6 +65,7 @@ def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
     """Return a `__getitem__` for `os.environ` that answers the script's own code with the hidden rank variables."""
 
     def read_for_script(environment: Any, name: str) -> str:
+        """Read an environment variable; the script's own code also gets the ranks that frameworks don't see."""
         if name not in SHOWN or not _is_of_script(sys._getframe(1)):
             return read(environment, name)
         if name in RANKS:
@@ -81,6 +82,10 @@ def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
 
 
 def _note_rank_is_read() -> None:
+    """Count a read of the rank in the script's setup as a question whether this is the main worker.
+
+    The script may set up things on rank 0 alone, which a spare would then lack.
+    """
     global _has_read_rank
     if successor.setup.is_running and is_worker():
         _has_read_rank = True

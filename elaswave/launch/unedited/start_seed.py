@@ -86,10 +86,10 @@ def marks() -> dict[str, int]:
 
 
 def compare_data(identity: str) -> None:
-    """Begin again with the first worker's seed if this worker's training data differ from that one's.
+    """End this process to begin again with the first worker's seed, if its training data differ from that one's.
 
-    Call this before the worker joins the job. It waits for nobody; if the folder isn't shared, the job compares the
-    data.
+    `identity` is a text that identifies the data. Call this before the worker joins the job. The call waits for nobody;
+    if the run folder isn't shared, the job compares the data.
     """
     folder = arrival.first_folder()
     if _own_seed is None or folder is None:

@@ -32,7 +32,7 @@ def initial_workers() -> int:
 
 
 def launched_workers() -> int:
-    """Return how many workers the launcher has started; only for a worker whose launcher is hidden.
+    """Return how many workers the launcher has started, where its variables are hidden from a framework; else 0.
 
     They are fewer than the script's ranks if it has asked for more.
     """
@@ -40,7 +40,10 @@ def launched_workers() -> int:
 
 
 def has_one_node() -> bool:
-    """Return whether the job is limited to one node; only for a worker whose launcher is hidden."""
+    """Return whether the job is limited to one node.
+
+    Call this only where the launcher's variables are hidden from a framework.
+    """
     return RANKS_PENDING not in os.environ and hidden_variables.get("GROUP_WORLD_SIZE", "1") == "1"
 
 
@@ -68,7 +71,7 @@ def starts_as_main() -> bool:
 
 
 def seal_if_successor() -> None:
-    """Put a successor into the write sandbox before it is told that it is the main worker.
+    """Put the main worker's successor into the write sandbox, before it is told that it is the main worker.
 
     A supervisor or a shell script starts it outside of the sandbox. Any other process only turns the file history on.
     """
@@ -79,6 +82,10 @@ def seal_if_successor() -> None:
 
 
 def _watch_files() -> None:
+    """Turn on the file history, by which a new worker's setup sees files as they were before the training.
+
+    Scripts whose processes all restart together don't get it.
+    """
     if is_worker() and not _starts_anew() and (folder := first_folder()) is not None:
         seal.file_history.watch(folder, job_paths())
 

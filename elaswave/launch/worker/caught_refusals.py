@@ -31,6 +31,7 @@ def watch() -> None:
 
 
 def _note(error: errors.NotElastic) -> None:
+    """Keep a `NotElastic` error as it is raised, so that `_report` can tell at exit if the script has caught it."""
     _noted.append(Refusal(error, this_worker.steps_trained))
     atexit.unregister(_report)
     atexit.register(_report)  # again, to run before the handler that would end the job as a success
@@ -43,7 +44,10 @@ def is_caught_by_script(error: BaseException) -> bool:
 
 
 def _report() -> None:
-    """End the worker as if nobody had caught the refusal, unless its training has gone on or is safely over."""
+    """Report at exit a `NotElastic` error that the script has caught, so that the job doesn't end as a success.
+
+    The worker ends as if nobody had caught the error. If its training has gone on or is safely over, it only warns.
+    """
     refusal = next((noted for noted in reversed(_noted) if is_caught_by_script(noted.error)), None)
     has_uncaught_error = getattr(sys, "last_value", None) is not None
     if refusal is None or has_uncaught_error or not exit_report.is_worker():

@@ -32,7 +32,10 @@ _ignored_counts: dict[int, int] = {}  # how many signals this process has ignore
 
 
 def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
-    """Begin to write down the signals of this process, for those that it starts; returns a function that ends this."""
+    """Begin to log this worker's signals to a memory file, and return a function that ends this.
+
+    Its child processes read the log, to ignore a signal among `numbers` that was sent to the whole job.
+    """
     global _worker_log
     descriptor = linux.memfd_create("elaswave-signals")
     os.set_blocking(descriptor, False)
@@ -94,6 +97,7 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 
 def _has_reached_worker(number: int) -> bool:
+    """Return whether the worker has just got this signal, too, which means that it was sent to the whole job."""
     try:
         worker_signals = Path(_worker_log.path).read_bytes()
         last_signal_s = os.stat(_worker_log.path).st_mtime

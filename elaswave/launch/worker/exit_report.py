@@ -108,7 +108,13 @@ def install() -> None:
 def _reporting_hook(
     previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
+    """Return a `sys.excepthook` that reports an uncaught error to the agent, and chooses the worker's exit status.
+
+    `previous_hook` prints an ordinary error if the agent won't.
+    """
+
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        """Give the training a last chance to save, report the error, and exit with its status if it has one."""
         seal.show_output()
         error = _blamed_on_collective(_blamed_on_sums(error))
         # torch's process groups collect what hooks print, and lose it when one exits
@@ -143,9 +149,10 @@ def _blamed_on_sums(error: BaseException) -> BaseException:
 
 
 def _blamed_on_collective(error: BaseException) -> BaseException:
-    """Turn a script's error into NotElastic if a collective has returned a guess before; return others as they are.
+    """Turn a script's error into NotElastic if a collective has guessed the value of a rank without a worker.
 
-    If the error is the script's own after all, it shows again when the script has fallen back.
+    That guess may be the cause. If the error is the script's own after all, it shows again when the script has fallen
+    back. Other errors are returned as they are.
     """
     call = this_worker.guessed_call
     if not call or not isinstance(error, Exception) or isinstance(error, errors.ElasWaveError):
@@ -181,11 +188,10 @@ def exit_with(error: BaseException) -> None:
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Return whether the script may work despite this error if it falls back.
+    """Return whether an error may go away if the script runs as under torchrun, without elaswave's checks.
 
-    In a fallback, elaswave's settings and checks don't apply.
-
-    So this holds for any wrong setting, not only for `NotElastic`. Workers that know their ranks differ on purpose.
+    That holds for any wrong setting, not only for `NotElastic`. It also holds for workers that differ if they know
+    their ranks, as they then differ on purpose.
     """
     if isinstance(error, errors.WorkersDiffer | errors.RefusedError):
         return this_worker.knows_rank
@@ -193,10 +199,12 @@ def is_refusal(error: BaseException) -> bool:
 
 
 def text_of(error: BaseException) -> str:
+    """Return an error's message, reworded for an unedited script if it says that the script isn't elastic."""
     return refusal_text(error) if this_worker.knows_rank and is_refusal(error) else str(error)
 
 
 def report_of(error: BaseException) -> ExitReport:
+    """Build the agent's report of an error, with this worker's progress; only an unexpected one has a traceback."""
     if exit_status_of(error) is not None:
         refused = is_refusal(error) and this_worker.may_fall_back
         is_faulty = isinstance(error, errors.Faulty)
@@ -207,6 +215,7 @@ def report_of(error: BaseException) -> ExitReport:
 
 
 def _write(path: Path, report: ExitReport) -> None:
+    """Write a report to torchrun's error file, with the fields that torchrun reads."""
     values = {"message": report.error, "timestamp": int(report.failed_at), "elaswave": asdict(report)}
     path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, json.dumps(values))

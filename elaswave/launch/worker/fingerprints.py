@@ -27,7 +27,10 @@ def local_shard(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def fingerprint_of(optimizer: Optimizer, parameters: Sequence[torch.Tensor]) -> Fingerprint:
-    """Return a digest of samples of these parameters, with whether the optimizer has state, and its step count."""
+    """Return a digest of samples of these parameters, with whether the optimizer has state, and its step count.
+
+    It tells which checkpoint a restarted script has loaded.
+    """
     samples = defaultdict[object, list[torch.Tensor]](list)  # joined, so that a device is not waited for each time
     for tensor in map(local_shard, parameters):
         stride = tensor.numel() // SAMPLES | 1  # odd, so that it passes through the columns of a matrix

@@ -60,7 +60,11 @@ class GpuClaim:
         return gpus.select(gpus.parse(os.environ.get(NODE_GPUS, "")), self._visible)
 
     def make_exclusive(self, local_rank: int, wait_for_rank: Callable[[], None]) -> None:
-        """Hide the other GPUs, if the driver has not started yet."""
+        """Let this process see only the GPU of its local rank, if CUDA's driver has not started yet.
+
+        A standby has no rank, so it sees no GPU until it gets one. Where that can't work, it blocks here in
+        `wait_for_rank`.
+        """
         if self.is_exclusive:
             return
         self.fix_visible()
@@ -76,7 +80,7 @@ class GpuClaim:
             this_worker.lacks_gpu = True
 
     def on_activated(self, local_rank: int, predecessor_pid: int) -> None:
-        """Select the GPU of the local rank that this standby has taken over."""
+        """Select the GPU of the local rank that this standby has taken over from the process `predecessor_pid`."""
         self._predecessor_pid = predecessor_pid
         if self.is_exclusive:
             self._claim(local_rank)
@@ -125,6 +129,7 @@ def gpus_of_ranks(visible: str | None, workers: int) -> str:
 
 
 def _end_with(error: ElasWaveError) -> None:
+    """End this worker with an error that the script can't catch; in any other process, raise it."""
     exit_with(error)  # the script might catch it, and continue on the CPU
     raise error
 

@@ -44,6 +44,7 @@ class KnownProperties:
         self._index = index
 
     def _real(self) -> object:
+        """Initialize CUDA, and return torch's own properties of the device."""
         cuda = sys.modules["torch.cuda"]
         cuda.init()
         return cuda.get_device_properties(self._index)
@@ -61,6 +62,7 @@ class Gate:
     """Answers torch's questions about GPUs without the driver, and removes itself when torch initializes CUDA."""
 
     def __init__(self, torch: Any) -> None:
+        """Replace torch's functions that would start CUDA's driver, so that this process can still choose its GPU."""
         self._questions = {torch.cuda.current_device.__code__, torch.cuda.get_device_properties.__code__}
         replacements = {
             (torch._C, "_cuda_init"): self._initialize,
@@ -85,6 +87,7 @@ class Gate:
         return gpu_claim.candidates[:1] if gpu_claim.is_exclusive else gpu_claim.candidates
 
     def _initialize(self) -> None:
+        """Let the worker claim its GPU, put torch's own functions back, and initialize CUDA; replaces `_cuda_init`."""
         gpu_claim.before_first_use()
         self._is_open = True
         for module, name in self._places:
@@ -92,6 +95,7 @@ class Gate:
         self._plain["_cuda_init"]()
 
     def _initialize_unless_asking(self) -> None:
+        """Initialize CUDA as `_lazy_init` does, unless the caller's question can be answered without the driver."""
         gpu_claim.fix_visible()
         if not self._shown or sys._getframe(1).f_code not in self._questions:
             self._plain["_lazy_init"]()
@@ -103,11 +107,13 @@ class Gate:
         return 0 if self._shown else self._plain["_cuda_getDevice"]()
 
     def _set_index(self, index: int) -> None:
+        """Initialize CUDA and select a device, except in a standby that has no GPU yet; replaces `_cuda_setDevice`."""
         if not this_worker.lacks_gpu:  # which will see only one
             self._plain["_lazy_init"]()
             self._plain["_cuda_setDevice"](index)
 
     def _count_as_driver(self) -> int:
+        """Return the number of GPUs from the agent's list if possible, so that the driver doesn't start."""
         gpu_claim.fix_visible()
         return len(self._shown) or self._plain["_cuda_getDeviceCount"]()
 
@@ -116,7 +122,10 @@ class Gate:
 
 
 def install_with_torch() -> None:
-    """Install the GPU gate as soon as torch is imported; call this before the script's first line."""
+    """Make torch put off the start of CUDA's driver until the GPU is used, as soon as torch is imported.
+
+    Call this before the script's first line.
+    """
     if GPUS_OF_RANKS in os.environ and is_spare():
         os.environ[VISIBLE] = os.environ[GPUS_OF_RANKS]
         AfterImport(["torch"], lambda _: _keep_standby_off_gpus()).begin()
@@ -141,7 +150,7 @@ def _wait_for_rank() -> None:
 
 @cache
 def install() -> bool:
-    """Put the GPU gate into torch; return False if this process must choose its GPU by index.
+    """Make torch put off the start of CUDA's driver; return False if this process must choose its GPU by index.
 
     That is so if the agent knows no GPU, or if torch doesn't fit.
     """

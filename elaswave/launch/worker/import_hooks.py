@@ -28,12 +28,14 @@ class AfterImport(importlib.abc.MetaPathFinder):
         self._busy_count = 0  # imports and calls that are under way
 
     def begin(self) -> None:
+        """Install this import hook, and call `on_import` at once for the modules that are imported already."""
         sys.meta_path.insert(0, self)
         self._call_for_imported()  # perhaps by the fork server
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Find an awaited module with the other finders, and make its loader call `on_import` after running it."""
         if fullname not in self._waiting or fullname in self._being_found:
             return None
         self._being_found.add(fullname)
@@ -63,6 +65,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
             self._busy_count -= 1
 
     def _call_for_imported(self) -> None:
+        """Call `on_import` for each awaited module that is imported by now, unless an import or a call is under way."""
         while not self._busy_count and (imported := [name for name in self._waiting if name in sys.modules]):
             self._waiting.remove(imported[0])
             with self._busy():

@@ -51,6 +51,7 @@ class _OptimizersFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
+        """Make the import of `torch.optim` end with `_bypass_wrappers`, and remove this finder."""
         if fullname != OPTIMIZERS:
             return None
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
@@ -81,6 +82,11 @@ def _bypass_wrappers(optimizers: ModuleType) -> None:
 
 
 def _bypassing_method(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls an optimizer's `method` directly for as long as the compiler isn't imported.
+
+    After that import, it hands over to torch's `wrapper` for good.
+    """
+
     def call(*args: Any, **kwargs: Any) -> Any:
         if COMPILER not in sys.modules:
             return method(*args, **kwargs)
@@ -91,6 +97,11 @@ def _bypassing_method(method: Callable[..., Any], wrapper: Callable[..., Any]) -
 
 
 def _bypassing_step(step: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `step` that skips torch's `wrapper`, which imports the compiler, until something else imports it.
+
+    It sets the gradient mode as that wrapper does.
+    """
+
     @wraps(step)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         if COMPILER in sys.modules:

@@ -74,6 +74,7 @@ class NodeClientCore:
         return self.view.coming
 
     def handle(self, message: msg.Message) -> None:
+        """Update what this worker knows from one message of its node; a reason to stop is kept in `stop_error`."""
         match message:
             case msg.NewView():
                 self._on_new_view(msg.apply_delta(self.view, message))
@@ -99,6 +100,7 @@ class NodeClientCore:
                 pass
 
     def _on_new_view(self, view: View) -> None:
+        """Take a view and this worker's rank in it, and call `on_view`, unless a view as new is known already."""
         if self.view is not None and view.epoch <= self.view.epoch:
             return
         rank = view.rank_of(self.worker_id)
@@ -128,6 +130,10 @@ class NodeClient(NodeClientCore):
     """This process's connection to its node, for its main thread; `on_readable` and `wait_view` call `on_view`."""
 
     def __init__(self, stream: Stream, life_mutex: LifeMutex, worker_id: str) -> None:
+        """Wrap an open `stream` to the node; `connect` does the handshake.
+
+        `life_mutex` is held for as long as this process lives, so that the node learns of its death.
+        """
         super().__init__(worker_id)
         self._stream = stream
         self._life_mutex = life_mutex
@@ -171,6 +177,7 @@ class NodeClient(NodeClientCore):
         self._send_hello(deadline)
 
     def _send_hello(self, deadline: Deadline) -> None:
+        """Authenticate, introduce this worker to its node with the life mutex's descriptor, and await the welcome."""
         stacks.enable()
         raise_open_files_limit()
         while not self._stream.channel.ready:
@@ -208,6 +215,7 @@ class NodeClient(NodeClientCore):
         self.on_readable()
 
     def _wait(self, deadline: Deadline, events: int, expected_action: str) -> None:
+        """Wait until the connection has one of these `poll` events; `expected_action` words a timeout's error."""
         poll = select.poll()
         poll.register(self._stream.fileno(), events)
         if not poll.poll(deadline.left_s() * 1000):
@@ -267,6 +275,7 @@ class NodeClient(NodeClientCore):
         self._wait_activated(until)
 
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
+        """Handle the node's messages until it gives this spare a local rank, or `until` returns true."""
         while self.local_rank is None and not until():
             with contextlib.suppress(DeadlineExceeded):
                 self._exchange_messages(Deadline(SPARE_POLL_S), "need this spare")
@@ -303,6 +312,7 @@ class NodeClient(NodeClientCore):
                 self._send_queued()
 
     def handle(self, message: msg.Message) -> None:
+        """Handle a message of the node, and start the heartbeat thread at its welcome."""
         super().handle(message)
         if isinstance(message, msg.WorkerWelcome) and self._heartbeats is None:
             self._heartbeats = threading.Thread(
@@ -327,7 +337,10 @@ class NodeClient(NodeClientCore):
         self._pulse = replace(self._pulse, points=self._pulse.points + 1, waiting=waits)
 
     def report_holders(self, worker_ids: tuple[str, ...], failures_max: int) -> None:
-        """Report who has the state, so that the node doesn't end a worker that the job can't do without."""
+        """Report which workers have the state, and how many of them may fail at once (`failures_max`).
+
+        The node then doesn't end a worker that the job can't do without.
+        """
         if (holders := msg.Holders(worker_ids=worker_ids, failures_max=failures_max)) != self._holders:
             self._holders = holders
             self._send(holders)
@@ -342,7 +355,10 @@ class NodeClient(NodeClientCore):
         self._send(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
 
     def report_awaited(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
-        """Report that this worker has waited so long for another one, whose node then checks whether that hangs."""
+        """Report that this worker has waited `waited_s` for the worker `worker_id`, whose node then checks for a hang.
+
+        With `is_guess`, it may really wait for another member, so the wait is not taken as part of a deadlock.
+        """
         now = SYSTEM.monotonic()
         stack = ""
         if now - self._stack_sent_at.get(worker_id, -STACK_REPEATED_S) >= STACK_REPEATED_S:
@@ -365,7 +381,10 @@ class NodeClient(NodeClientCore):
         self.is_interrupted |= signal == SIGINT
 
     def report_error(self, error: str, *, lasting: bool = False, bars_place: bool = False) -> None:
-        """Tell the other workers the error with which this one is about to exit; see `msg.Failed`."""
+        """Tell the other workers the error with which this one is about to exit; see `msg.Failed`.
+
+        `lasting`: a restarted worker would fail in the same way. `bars_place`: no spare may take this local rank.
+        """
         self._send(
             msg.Failed(
                 worker_id=self.worker_id,

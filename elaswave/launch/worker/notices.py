@@ -84,6 +84,7 @@ def outlast_terminal() -> None:
 
 
 def _write_to_terminal(file: io.FileIO, data: bytes) -> int:
+    """Write to a terminal, and pretend success if it has been closed."""
     try:
         return type(file).write(file, data)
     except OSError as error:
@@ -99,7 +100,10 @@ def end_as_first_process() -> None:
 
 
 def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
-    """Call `leave` at the first notice signal, unless the script handles it; returns a function to end this."""
+    """Call `leave` at the first SIGTERM, SIGINT or SIGUSR1, so that the worker can finish its step before it ends.
+
+    Signals that the script handles itself are left alone. Returns a function that restores the old handlers.
+    """
     replaced_handlers = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
         return replaced_handlers.clear
@@ -108,6 +112,7 @@ def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
     notice = Notice()
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
+        """Begin to leave at the first signal; die at once at a second one, or if the worker is no member yet."""
         is_first = notice.signal is None
         if notice.record(number) or this_worker.epoch < 0:
             signal.signal(number, signal.SIG_DFL)

@@ -14,6 +14,7 @@ GENERAL_REMEDY = "see docs/unedited.md"
 
 
 def refusal_text(error: BaseException) -> str:
+    """Return the message for an unedited script that isn't elastic, with the line of the script that causes it."""
     text = without_own_api(error) if isinstance(error, ConfigError) else str(error)
     place = place_in_script(error)
     return f"{place}: {text}" if place and not HAS_PLACE.search(text) else text

@@ -71,6 +71,7 @@ setup = Setup()
 
 
 def is_successor() -> bool:
+    """Return whether this worker was started to replace the main worker, and to run the setup as that one."""
     return ATTEMPT in os.environ and is_worker()
 
 
@@ -122,6 +123,7 @@ def is_script_asking() -> bool:
 
 
 def _passes_on(frame: FrameType) -> bool:
+    """Return whether a frame is a framework's function that only relays the question for the main worker."""
     return package_of(frame) in FRAMEWORKS and frame.f_code.co_name.startswith(PASSING_ON)
 
 
@@ -158,6 +160,10 @@ def on_connected(tell_node: Callable[[], None]) -> None:
 
 
 def note_tracker_runs(training_index: int, variables: Mapping[str, str]) -> None:
+    """Keep the variables with which a successor of this main worker continues a training's runs in trackers.
+
+    If this worker has asked for a successor already, its launcher gets them, too.
+    """
     setup.tracker_runs[str(training_index)] = dict(variables)
     if setup.needs_successor:
         request_successor()
@@ -171,6 +177,7 @@ def request_successor() -> None:
 
 
 def folder_in(run_folder: Path) -> Path:
+    """Return the folder in which the main worker and a survivor leave files for the main worker's successor."""
     return of_first_training(run_folder) / SUCCESSION_FOLDER
 
 
@@ -178,9 +185,10 @@ def folder_in(run_folder: Path) -> Path:
 
 
 def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that make the process after a worker a successor; none if it is to be no successor.
+    """Return the variables that make the process after an ended worker the main worker's successor; else none.
 
-    `variables` are those that the worker was given.
+    It is one if that worker has asked for it in its mailbox, or was a successor with attempts left. `variables` are
+    those that the worker was given.
     """
     if (runs := worker_mailbox.newest(Topic.SUCCESSOR)) is not None:
         return {ATTEMPT: "1", TRACKER_RUNS: json.dumps(runs)}

@@ -64,6 +64,7 @@ class Measurement:
 
 
 def read_measurements(folder: Path) -> list[Measurement]:
+    """Return what all processes of a trial run of `elaswave doctor SCRIPT` have measured in their optimizer steps."""
     return [Measurement(**fields) for fields in trial_observers.read_lines(folder, "steps-*.jsonl")]
 
 
@@ -118,6 +119,10 @@ class Probe:
         )
 
     def _record(self, call: _Call, weights: Any, elements: int) -> None:
+        """Append the measurement of one optimizer update to this process's file, for `elaswave doctor` to compare.
+
+        `call` has the sampled weights before the update, and `weights` those after it, out of `elements` in all.
+        """
         cuda = self._torch.cuda
         is_comparable = elements > 0 and weights.shape == call.weights.shape  # a failure changes shards
         distributed = self._torch.distributed
@@ -154,6 +159,7 @@ class Probe:
 
     @cached_property
     def _shuffles(self) -> bool:
+        """Whether the script has a sampler that shuffles, which excuses updates that differ between two runs."""
         data = self._torch.utils.data
         drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
         samplers = live_instances(data.Sampler)
@@ -161,9 +167,9 @@ class Probe:
 
 
 def install(words: Sequence[str]) -> None:
-    """Install the hooks that measure the script in a trial; do nothing outside of one.
+    """Install the hooks that measure the script in a trial run of `elaswave doctor`; do nothing outside of one.
 
-    Call this before the script's first line.
+    Call this before the script's first line. `words` follow `python` in this process's command.
     """
     if PLAN_VARIABLE not in os.environ:
         return

@@ -110,6 +110,10 @@ class Course:
         self._stopping = threading.local()
 
     def _observe(self, updates: int) -> None:
+        """Record for `elaswave doctor` each new checkpoint of the script, and the lines that the trial won't reach.
+
+        `updates` is how many optimizer steps are done.
+        """
         if self._watch is None:
             self._watch = CheckpointWatch(os.environ)
             trial_place.mark_calls()
@@ -133,7 +137,10 @@ class Course:
             self._guard()
 
     def _follow_healthy_run(self, kill: Kill) -> None:
-        """Stop where the healthy run has stopped; after the kill, pause in each step for the replacement."""
+        """Pace a trial run in which a worker is killed: stop at the step at which the run without a kill has stopped.
+
+        After the kill, pause in each step, so that the replacement has time to join.
+        """
         if kill.guarded_from is not None and this_worker.step >= kill.guarded_from:
             if this_worker.step >= kill.last_step:
                 self._stop(Reached.LAST_STEP)
@@ -148,7 +155,10 @@ class Course:
                 time.sleep(POLL_S)
 
     def _guard(self) -> None:
-        """Make the worker stop when it reaches for another host, or has an effect after its training loop."""
+        """Keep a trial from publishing anything: stop the worker when it connects to another host.
+
+        It also stops when it opens a file or socket, or starts a program, after its training loop.
+        """
         if self._is_guarded:
             return
         self._is_guarded = True
@@ -170,6 +180,7 @@ class Course:
         sys.addaudithook(on_event)
 
     def _stop(self, where: Reached, text: str = "") -> None:
+        """Record where the trial ends for this worker, and block until `elaswave doctor` ends the process."""
         self._stopping.at = where  # to record it is an audit event, too
         self._record(where, text)
         time.sleep(self._plan.timeout_s)  # `doctor` ends this process

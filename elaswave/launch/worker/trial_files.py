@@ -47,6 +47,7 @@ class CheckpointWatch:
         return ""
 
     def _files(self) -> set[tuple[int, str, int]]:
+        """Return the size, path and modification time of each file that the run has written into its sandbox."""
         files = set()
         for parent, _, names in os.walk(self._folder):
             for name in names:

@@ -79,7 +79,10 @@ class Recorder:
         self.has_trainer = False  # which has an Accelerator of its own
 
     def record(self, subject: Subject, name: str, value: Any, **details: Any) -> None:
-        """Append an observation to this process's file, unless the value is not a single number."""
+        """Append a number that the script's framework has shown to this process's file, for `elaswave doctor`.
+
+        Values that are no single number are skipped. `details` are further fields of `Observation`.
+        """
         if seal.is_sealed():
             return
         try:
@@ -103,6 +106,7 @@ class TrainerObserver:
         self._first_step = 0
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Record how many updates the Trainer plans, and make it evaluate before the first one if it can."""
         self._recorder.has_trainer = True
         self._recorder.record(Subject.PLANNED_UPDATES, "state.max_steps", state.max_steps)
         self._first_step = state.global_step
@@ -143,6 +147,7 @@ class LightningObserver:
         return 0 if self._first_step is None else trainer.global_step - self._first_step
 
     def _record(self, subject: Subject, trainer: Any, **details: Any) -> None:
+        """Record those of the trainer's current metrics that were first seen under this `subject`."""
         for name, value in trainer.callback_metrics.items():
             if self._subjects.setdefault(name, subject) is subject:
                 self._recorder.record(subject, name, value, **details)
@@ -172,6 +177,8 @@ class LoopObserver:
             setattr(owner, name, self._observed(getattr(owner, name), name, observe))
 
     def _observed(self, method: Any, name: str, observe: Callable[[str, Any, Any], None]) -> Callable[..., Any]:
+        """Return `method` wrapped so that `observe` sees the script's own calls of it, but not a framework's."""
+
         @wraps(method)
         def observed(*arguments: Any, **options: Any) -> Any:
             result = method(*arguments, **options)
@@ -186,9 +193,11 @@ class LoopObserver:
         return observed
 
     def after_prepare(self, call: str, argument: Any, prepared: Any) -> None:
+        """Remember the models that the script has prepared; their mode tells later whether it evaluates."""
         self._models.update(leaf for leaf in _leaves(prepared) if isinstance(leaf, self._torch.nn.Module))
 
     def after_backward(self, call: str, loss: Any, result: Any) -> None:
+        """Record the loss of a backward pass; at the first one, also the length of the loaders in use."""
         self._recorder.record(Subject.LOSS, call, loss.detach())
         if not self._has_trained:
             self._has_trained = True
@@ -251,6 +260,7 @@ def _wrap(kind: type, name: str, *, before: Callable[[Any], None] | None = None,
 
 
 def _observe_trainer(module: Any, recorder: Recorder) -> None:
+    """Make transformers' `Trainer.train` add the callback that records losses and evaluations for the trial."""
     callback = type("TrialCallback", (TrainerObserver, module.TrainerCallback), {})
 
     def add_callback(trainer: Any) -> None:
@@ -261,6 +271,7 @@ def _observe_trainer(module: Any, recorder: Recorder) -> None:
 
 
 def _observe_lightning(module: Any, recorder: Recorder) -> None:
+    """Make Lightning's `Trainer.fit` add the callback that records losses and evaluations for the trial."""
     callback = type("TrialCallback", (LightningObserver, module.Callback), {})
 
     def add_callback(trainer: Any) -> None:
@@ -271,6 +282,8 @@ def _observe_lightning(module: Any, recorder: Recorder) -> None:
 
 
 def _observe_accelerate(module: Any, recorder: Recorder) -> None:
+    """Make each new `Accelerator` record for the trial the losses and the evaluation results that pass through it."""
+
     def watch(accelerator: Any, _: None) -> None:
         state = accelerator.gradient_state
         observer = LoopObserver(recorder, lambda: [state.active_dataloader] if state.in_dataloader else [])
@@ -283,6 +296,10 @@ def _observe_accelerate(module: Any, recorder: Recorder) -> None:
 
 
 def _observe_fabric(module: Any, recorder: Recorder) -> None:
+    """Make each new `Fabric` record for the trial the losses and the evaluation results that pass through it.
+
+    Its loaders are wrapped, too, as Fabric doesn't tell which one the script loops over.
+    """
     loaders = weakref.WeakKeyDictionary[Any, Any]()  # by the generators of their loops
     loader_classes = set[type]()
 

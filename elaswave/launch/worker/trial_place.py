@@ -40,13 +40,17 @@ class Loop:
 
 
 def mark_calls() -> None:
-    """Mark the running calls. References to their frames would keep a step's tensors alive."""
+    """Mark the calls that are running, so that `lines_ahead` recognizes them later.
+
+    References to their frames would keep a step's tensors alive.
+    """
     TRIAL_PLACE.check()
     for frame in _stack():
         frame.f_trace = _mark
 
 
 def outermost_loop() -> Loop | None:
+    """Return the outermost `for` or `while` that the call stack is in, taken for the training loop; else None."""
     for frame in _stack():
         if lines := loop_around(_tree_of(frame.f_code.co_filename), frame.f_lineno):
             return Loop(frame.f_code, lines)
@@ -54,7 +58,9 @@ def outermost_loop() -> Loop | None:
 
 
 def lines_ahead() -> list[str]:
-    """List the script's lines that follow in the marked calls, innermost first, as `file:first-last`.
+    """List the script's lines that follow its training, which a trial doesn't reach, as `file:first-last`.
+
+    They are those of the calls that `mark_calls` has marked, innermost first.
 
     An installed package counts as the script if it is the last one in the stack that is no framework.
     """
@@ -99,6 +105,7 @@ def _statements_around(tree: ast.Module, line: int) -> list[tuple[ast.stmt, Sequ
 
 
 def _blocks_of(node: ast.AST) -> Iterator[tuple[list[ast.stmt], list[ast.stmt]]]:
+    """Yield each block of statements of a node, with those that follow it there: a `try`'s `else` and `finally`."""
     for name in ("body", "orelse", "finalbody"):
         if isinstance(block := getattr(node, name, None), list):
             yield block, [*node.orelse, *node.finalbody] if isinstance(node, ast.Try) and name == "body" else []

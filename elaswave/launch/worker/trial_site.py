@@ -18,7 +18,11 @@ POLL_S = 0.1
 
 
 def report(plan: dict, **start: object) -> None:
-    """Write the fields of a `Start`, and wait. If this process ended, its command would go on to what follows."""
+    """Tell `elaswave doctor` how the command starts its training, by the fields of a `Start`; never return.
+
+    If this process ended, its command would go on to what follows. So it waits while the doctor lives, up to the
+    timeout of the doctor's `plan`, and then kills its process group.
+    """
     partial = os.path.join(plan["folder"], f"{os.getpid()}.partial")
     with open(os.open(partial, os.O_WRONLY | os.O_CREAT, 0o600), "w") as file:
         json.dump(start, file)
@@ -30,6 +34,11 @@ def report(plan: dict, **start: object) -> None:
 
 
 def _install(plan: dict) -> None:
+    """Make this process stop and report to `elaswave doctor` when it starts a training.
+
+    A Python of another environment than the doctor's does so as soon as it imports torch.
+    """
+
     def refuse_torch(event: str, arguments: tuple) -> None:
         if event == "import" and arguments[0].partition(".")[0] == "torch":
             report(plan, other_python=sys.executable)

@@ -49,6 +49,7 @@ def install(plan: dict[str, Any]) -> None:
         report(plan, **asdict(own_start))
 
     def launch_agent(config: Any, entrypoint: Any, arguments: Sequence[Any], *_: object, **__: object) -> None:
+        """Report what the command has given to torchrun, in place of starting its workers."""
         is_standalone = config.rdzv_endpoint == "localhost:0"  # see `launch/agent/standalone.py`
         start = Start(
             words=arguments[1:] if entrypoint == sys.executable and [*arguments[:1]] == ["-u"] else (),
@@ -60,6 +61,7 @@ def install(plan: dict[str, Any]) -> None:
         report(plan, **asdict(start))
 
     def patch(name: str) -> None:
+        """Replace torchrun's launch, or hook torch's backward pass and optimizers, once `name` is imported."""
         from torch.optim.optimizer import register_optimizer_step_pre_hook
 
         module: Any = sys.modules[name]

@@ -38,7 +38,10 @@ _agent_connection: socket.socket | None = None
 
 
 def announce_copy() -> None:
-    """Tell the agent that this spare will leave a copy, or close the connection if it can't."""
+    """Connect to the agent, to tell it that this spare will fork the next spare when it gets a rank.
+
+    If the connection fails, no such copy is made.
+    """
     global _agent_connection
     if _agent_connection is None and ADOPTION_SOCKET in os.environ:
         _agent_connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -120,6 +123,7 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
 
 
 def _print_once(text: str) -> None:
+    """Warn why spares leave no forks of themselves, once in the whole run: a file in the run folder marks that."""
     with contextlib.suppress(KeyError, OSError):
         Path(os.environ[RUN_FOLDER_VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
         worker_log.warning(text)
@@ -140,6 +144,7 @@ def _shared_memory() -> list[tuple[int, int]]:
 
 
 def _file_positions() -> dict[int, int]:
+    """Return the position of each open regular file by descriptor, so that a fork can reopen the files there."""
     files = [descriptor for descriptor, status in seal.open_descriptors() if stat.S_ISREG(status.st_mode)]
     return {descriptor: os.lseek(descriptor, 0, os.SEEK_CUR) for descriptor in files}
 
@@ -147,7 +152,11 @@ def _file_positions() -> dict[int, int]:
 def _separate_from_original(
     agent_connection: socket.socket, positions: dict[int, int], contents: dict[int, bytes]
 ) -> None:
-    """Make this copy share nothing with the worker: no position in a file, no connection, no memory."""
+    """Make this fork share nothing with the worker that it comes from: no file position, connection or memory.
+
+    `positions` has the files' positions by descriptor, and `contents` the shared memory by address, both from before
+    the fork. Only `agent_connection` stays connected.
+    """
     for descriptor, status in seal.open_descriptors():
         if descriptor in positions:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)

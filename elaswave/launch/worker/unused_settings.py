@@ -45,6 +45,8 @@ class WatchedArguments(list[str]):
         return super().__getitem__(index)
 
     def _note_and_call(name: Any) -> Any:
+        """Return a version of the list's method `name` that first notes that the arguments were read."""
+
         def method(self: "WatchedArguments", *arguments: Any) -> Any:
             self.were_read = True
             return getattr(list, name)(self, *arguments)
@@ -98,6 +100,7 @@ def warn_without_job() -> None:
 
 
 def _has_counted(given: Given, config: Config) -> bool:
+    """Return whether a setting among the script's arguments has taken effect: it was loaded, or `config` has it."""
     if (given.key, given.value) in loaded.overrides:
         return True
     section, key, *_ = given.key.split(".")
@@ -105,6 +108,7 @@ def _has_counted(given: Given, config: Config) -> bool:
 
 
 def _moved_to_launcher(settings: Sequence[Given]) -> Command:
+    """Return the job's command with these settings moved from the script's arguments to the launcher, as a hint."""
     values = {given.key: given.value or "true" for given in settings}  # only a switch has no value
     return Command.of_this_job().with_settings(values, in_place_of=[(given.key, given.value) for given in settings])
 

@@ -60,6 +60,7 @@ class Peers:
         self._nodes: Nodes = {}  # of that view
 
     def announce(self, announcement: Announcement) -> None:
+        """Publish this node's state in the restart of all processes to the other nodes, if it has changed."""
         if announcement != self._announced:
             self._announced = announcement
             self._service.announce(self.node_id, to_json(announcement))
@@ -90,6 +91,7 @@ class Peers:
         self._service.withdraw(Fate.FINISHED)
 
     def end_job(self, error: str) -> None:
+        """End the job on all nodes with this error, and wait a moment so that the news reaches them."""
         self._service.failed(Failed(worker_id=self.node_id, error=error, lasting=True))
         with contextlib.suppress(ElasWaveError):
             self._service.wait(lambda: False, Deadline(END_SPREADS_S), "end the job")

@@ -57,6 +57,10 @@ class RoundRunner:
         max_restarts: int,
         on_fallback: Callable[[], None],
     ) -> None:
+        """Begin to watch the first round (one start of all processes), which runs already, without other nodes.
+
+        `on_fallback` is called when a script that can't be elastic is to begin again as under torchrun.
+        """
         self._on_fallback = on_fallback
         self._ranks = ranks
         self._spares = spares
@@ -103,7 +107,7 @@ class RoundRunner:
 
     @property
     def keeps_processes(self) -> bool:
-        """Whether the script keeps its own processes, and joins no job."""
+        """Whether the script joins no job and runs as under torchrun, so that a failure restarts all its processes."""
         if self.has_peers or self._was_refused:
             return True
         if self._no_worker_has_joined and (self._has_restarted or any(map(_runs_unchanged_script, self._ranks))):
@@ -121,12 +125,16 @@ class RoundRunner:
         return self.has_peers or not self.keeps_processes
 
     def ends_round(self, rank: Rank) -> bool:
-        """Return whether the end of this rank's process ends a round, and is not only the failure of one worker."""
+        """Return whether the end of this rank's process concerns all processes, so that it isn't replaced alone.
+
+        A round is one start of all processes.
+        """
         is_between_rounds = not self._is_round_running
         return is_between_rounds or self.keeps_processes or self._needs_peers(rank) or bool(self._refusal_of(rank))
 
     @property
     def _no_worker_has_joined(self) -> bool:
+        """Whether the job has no view yet, or one whose members are nodes that restart together, and not workers."""
         view = self._ranks.service.view
         return view is None or bool(announcements_in(view))
 
@@ -135,9 +143,10 @@ class RoundRunner:
         return any(rank.process.marks.creates_group for rank in self._ranks)
 
     def _refusal_of(self, rank: Rank) -> str:
-        """Return why an elastic class that the script has not asked for has refused the script.
+        """Return the error with which an elastic class has refused a rank's script, which had not asked for that class.
 
-        The text is empty if none has, or if the other workers go on without this one.
+        Such a script may start again as under torchrun. The text is empty if there is no refusal, or if the other
+        workers go on without this one.
         """
         report = self._ranks.exit_report(rank)
         if report is None or not report.refused or not rank.process.marks.has_become_elastic:
@@ -151,7 +160,11 @@ class RoundRunner:
         return are_ranks_pending and not rank.has_joined and rank.process.marks.creates_group
 
     def fall_back_on_probation(self) -> bool:
-        """Start the script again as under torchrun if the job has failed on probation; return whether it does."""
+        """Start the script again as under torchrun if the job has failed on probation; return whether it does.
+
+        Probation is the first two steps of a script that has not asked to be elastic: a failure there may be
+        elaswave's.
+        """
         if not self._fails_probation():
             return False
         self._kill_processes()
@@ -174,7 +187,7 @@ class RoundRunner:
         return error is not None and not isinstance(error, Fenced)
 
     def _can_all_nodes_fall_back(self) -> bool:
-        """Return whether all nodes can fall back together; this may wait for the job to end.
+        """Return whether all nodes can start the script again as under torchrun; this may wait for the job to end.
 
         They can't if the others may go on without this node, or if too few nodes are there.
         """
@@ -193,7 +206,10 @@ class RoundRunner:
         return True
 
     def _fails_probation(self) -> bool:
-        """Return whether the job has failed on probation; if so, tell the user and prepare the fallback."""
+        """Return whether the job has failed in its first two steps, perhaps because elaswave has made it elastic.
+
+        If so, tell the user, and prepare to run the script again as under torchrun.
+        """
         if not self._may_fall_back or self._was_refused:
             return False
         if (_are_ranks_pending() and not self._can_all_nodes_fall_back()) or (failure := self.probation.fail()) is None:
@@ -206,6 +222,7 @@ class RoundRunner:
         return True
 
     def _fall_back(self) -> None:
+        """Note that the script runs as under torchrun from here on, and count its starts anew."""
         self._was_refused = True
         self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
         self._on_fallback()
@@ -213,7 +230,10 @@ class RoundRunner:
     # -- a round that runs -------------------------------------------------------------------------------------
 
     def poll(self) -> None:
-        """Watch the round that runs, or prepare the next one. Call this after the processes have been polled."""
+        """Watch the running processes, or prepare their next start, for a script whose processes restart together.
+
+        The agent calls this periodically, after it has polled the processes.
+        """
         if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
             agent_log.warning("%s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
@@ -261,6 +281,7 @@ class RoundRunner:
                 self._ranks.service.renew_wait()
 
     def _watch_steps(self) -> None:
+        """Exchange with the other nodes what is known of the running script's steps and checkpoints."""
         self._steps.learn(node.running_record for node in self._peers.nodes().values())
         self._announce(replace(self._announcement, running_record=self._steps.poll()))
 
@@ -268,14 +289,17 @@ class RoundRunner:
         self._steps.learn(node.record for node in nodes.values())
 
     def _with_record(self, announcement: Announcement, nodes: Nodes) -> Announcement:
-        """Return an announcement with the resume record if this node is one of its carriers, and otherwise without."""
+        """Return an announcement with the record of the script's checkpoints, or without it if other nodes send it.
+
+        Only a few nodes do, as one message holds the announcements of all.
+        """
         is_carrier = rounds.carries_record(self._peers.node_id, self._round_nodes, nodes)
         return replace(announcement, record=self._steps.record if is_carrier else None)
 
     def _end_before_save(self) -> None:
-        """Freeze and then kill a script that has ignored its checkpoint, and end the job.
+        """End the job before a restarted script that has not loaded its checkpoint can overwrite that checkpoint.
 
-        The script gets no SIGTERM, and no broken connection: it might save then.
+        The script is frozen, and then killed. It gets no SIGTERM, and no broken connection: it might save then.
         """
         if self._freeze_deadline is None:
             self._freeze_deadline = Deadline(FREEZE_S if self.has_peers else 0.0)
@@ -303,6 +327,7 @@ class RoundRunner:
                 self._finish()
 
     def _watch_for_hang(self) -> None:
+        """Announce whether this node's processes stand still, and stop them for a restart if one is found to hang."""
         pids = {int(rank.environment["RANK"]): rank.process.pid for rank in self._living_ranks}
         self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
         hung_node = rounds.node_that_hangs(self._peers.nodes())
@@ -311,19 +336,25 @@ class RoundRunner:
             self._stop_round(loss)
 
     def _first_loss(self, failures: dict[Rank, int]) -> ProcessLoss:
+        """Return the failure that has probably caused the others, given exit codes by rank, and keep its report."""
         losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
         first_rank = min(losses, key=lambda rank: losses[rank].order)
         self._loss_report = self._ranks.exit_report(first_rank)
         return losses[first_rank]
 
     def _loss_of(self, rank: Rank, exit_code: int) -> ProcessLoss:
+        """Describe the failure of a rank's process in the form that is announced to the other nodes."""
         loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
             return replace(loss, is_out_of_memory=self._ranks.is_out_of_memory(rank.process))
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=report.failed_at)
 
     def _stop_round(self, loss: ProcessLoss | None) -> None:
-        """Announce the next round, and send SIGTERM to this node's processes; one that saves gets it afterwards."""
+        """Begin a restart of all processes: announce it, and send SIGTERM to those of this node.
+
+        A process that saves gets the signal afterwards. `loss` is the failure on this node; None if the cause lies
+        elsewhere.
+        """
         snapshots_read = progress.snapshots_read(self._ranks.mailboxes)
         stopping = replace(
             self._announcement,
@@ -345,9 +376,9 @@ class RoundRunner:
         self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of(loss))
 
     def _time_of(self, loss: ProcessLoss | None) -> float | None:
-        """Return the wall time of a failure, or None if the training has stood still before.
+        """Return the wall time at which a failure has stopped the training, for the run's events.
 
-        It has if a process hung or was stopped, or if a node is gone.
+        Return None if the training has stood still before: a process hung or was stopped, or a node is gone.
         """
         was_ended = any(self._ranks.service.why_killed(rank.process.worker_id) for rank in self._ranks)
         return None if loss is None or loss.is_hung or was_ended else loss.failed_at or SYSTEM.wall()
@@ -373,6 +404,7 @@ class RoundRunner:
                 rank.process.kill()
 
     def _kill_processes(self) -> None:
+        """Kill all workers and spares of this node, then read their last steps and clean up their unfinished saves."""
         self._ranks.kill_all()
         self._spares.kill_all()
         self._savers.clear()
@@ -381,7 +413,10 @@ class RoundRunner:
     # -- between two rounds ------------------------------------------------------------------------------------
 
     def _meet_peers(self) -> None:
-        """End the processes that have begun with provisional ranks, and announce this node to the others."""
+        """Kill this node's processes, and announce the node, so that all nodes agree on ranks for a process group.
+
+        The processes had begun with provisional ranks.
+        """
         self._kill_processes()
         error = self._ranks.service.error
         self._may_found_job = self._was_refused and self._is_founder
@@ -397,6 +432,7 @@ class RoundRunner:
         )
 
     def _wait_for_peers(self, announcement: Announcement) -> None:
+        """Send the other nodes this announcement, without blocking; `poll` starts the processes when all are ready."""
         self._peers = Peers(self._ranks.service)
         self._round_nodes = {}
         self._is_round_running = False
@@ -443,7 +479,11 @@ class RoundRunner:
         return False
 
     def _judge_last_round(self, nodes: Nodes) -> float:
-        """Tell why the last round has ended; returns the delay before the next one, or ends the job."""
+        """Find out why all processes were stopped, and return the seconds to wait before they start again.
+
+        If the restart policy allows no further start, end the job instead. A script that was refused as not elastic is
+        switched to run as under torchrun.
+        """
         if refusal := next(filter(None, map(self._refusal_of, self._ranks)), ""):
             if resume_setting() not in ("", "auto"):  # it would begin at its first step, and overwrite its files
                 _exit(refusal, 1)
@@ -481,6 +521,7 @@ class RoundRunner:
             self._ranks.error_printer.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
 
     def _begin_round(self, nodes: Nodes, delay_s: float) -> None:
+        """Start all processes of this node again after `delay_s`, with the ranks and port agreed among `nodes`."""
         variables = self._variables_of_round()
         self._steps.begin(self._restart_cause)
         self._restart_cause = ""
@@ -502,6 +543,7 @@ class RoundRunner:
                 self._ranks.restart(rank)
 
     def _variables_of_round(self) -> dict[str, str]:
+        """Return the environment variables that tell the next processes how to run the script after this restart."""
         variables = {progress.ROUND_BEFORE: "", ALL_RESTART: "1" * self._has_own_group}
         if self._history.error_kind:
             variables |= progress.variables(self._began_wall_s, SYSTEM.wall())
@@ -519,6 +561,7 @@ class RoundRunner:
         self._peers.finish()
 
     def _finish(self) -> None:
+        """End the job as a success on this node: tell the other nodes, record the end, and retire all ranks."""
         self._peers.finish()
         self._kill_processes()
         self._steps.tell_stop(ScriptEnd.FINISHED)
@@ -552,7 +595,10 @@ class RoundRunner:
         self._steps.tell_stop(ScriptEnd.FAILED, error=str(self._ranks.service.error))
 
     def ask_to_end(self, number: int, deadline: Deadline) -> None:
-        """Pass a signal on to processes that the script keeps, and wait for their end; members leave with the node."""
+        """Send the signal `number` to the script's processes, wait until `deadline`, and kill those that are left.
+
+        Does nothing for an elastic script, whose workers leave with the node.
+        """
         if not self.keeps_processes:
             return
         self._announce(replace(self._announcement, phase=RoundPhase.LEAVING))

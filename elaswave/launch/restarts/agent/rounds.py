@@ -98,6 +98,7 @@ Nodes = Mapping[str, Announcement]
 
 
 def digest_of(nodes: Nodes) -> str:
+    """Return a digest of the nodes' ids in their order, by which nodes check that they see the same nodes."""
     return hashlib.sha256(" ".join(nodes).encode()).hexdigest()[:16]
 
 
@@ -186,7 +187,11 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
 
 
 def worker_end_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
-    """Describe the end of a round for `policy.decide`: all processes begin again, unless the script is wrong."""
+    """Describe the failure that has stopped all processes, for `policy.decide` to choose whether they start again.
+
+    They do unless the script is wrong. `lived_s` is how long they ran, and `has_progressed` whether they got further
+    than the ones before.
+    """
     is_from_outside = -loss.exit_code in EXTERNAL_SIGNALS
     return WorkerEnd(
         exit_code=loss.exit_code,

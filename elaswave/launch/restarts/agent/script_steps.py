@@ -39,6 +39,7 @@ class ScriptSteps:
         self._reset(self._board.record_at_start(), "")
 
     def _reset(self, record: ResumeRecord, cause: str) -> None:
+        """Begin to follow a new start of the script from `record`; `cause` says why it was restarted, if it was."""
         self.record = record
         self._record_at_start = record
         self._cause = cause
@@ -58,13 +59,13 @@ class ScriptSteps:
         self._reset(record, cause)
 
     def learn(self, records: Iterable[ResumeRecord | None]) -> None:
-        """Keep the newest record among this node's own and these."""
+        """Keep the newest record of the script's steps and checkpoints, among this node's own and these."""
         self.record = max([self.record, *filter(None, records)], key=lambda record: record.order)
 
     def poll(self) -> ResumeRecord | None:
-        """Read the board while the processes run, write the events, and return the record to announce, if any.
+        """Read what the running script has posted about its steps and checkpoints, and write the run's events for it.
 
-        It is announced so that it outlives the node of rank 0.
+        Return the record to announce to the other nodes, if any, so that it outlives the node of rank 0.
         """
         posted = self._board.record()
         self.learn([posted])
@@ -83,6 +84,7 @@ class ScriptSteps:
         return self._shared
 
     def _interval(self, most_s: float) -> Deadline:
+        """Return when the next event or announcement is due: later the longer the script has run, within `most_s`."""
         return Deadline(min(most_s, INTERVAL_SHARE * (SYSTEM.monotonic() - self._began_s)))
 
     def collect(self) -> None:
@@ -128,6 +130,10 @@ class ScriptSteps:
         return bool(self._board.saves(rank.local_rank))
 
     def _clean_up_save(self, rank: Rank, path: str, folder: str) -> None:
+        """Clean up after a rank that ended while it saved `path`, and warn the user of that file's state.
+
+        `folder` is the save's staging folder; empty if the file was written in place.
+        """
         outcome = "the file may be cut"
         if folder:
             file = StagedFile(Path(path), Path(folder))
@@ -161,6 +167,7 @@ class ScriptSteps:
         )
 
     def _tell_step(self, record: ResumeRecord) -> None:
+        """Record the script's newest step as an event; at the first one of a restart, also tell whether it resumed."""
         if not record.is_training or not self._has_told_start:
             return
         steps_taken, t = self._board.steps()
@@ -173,6 +180,7 @@ class ScriptSteps:
             self._record_step(record, step, t)
 
     def _record_step(self, record: ResumeRecord, step: int, t: float) -> None:
+        """Write the event that the script has done `step` at wall time `t`, and schedule the next such event."""
         if self._step_recorder is None:
             sink = JsonlSink(current_run_folder(), worker_id=next(iter(self._ranks)).process.worker_id)
             self._step_recorder = Recorder((sink,), {"rank": 0})
@@ -188,7 +196,10 @@ class ScriptSteps:
         )
 
     def tell_stop(self, end: ScriptEnd, *, failed_t: float | None = None, error: str = "") -> None:
-        """Record the event that this start has stopped; a restart only once, though the job's end may follow it."""
+        """Record the event that the script's processes have stopped, with how (`end`) and the time of a failure.
+
+        A restart is recorded only once, though the job's end may follow it.
+        """
         if self._has_told_start and not (end is ScriptEnd.RESTART and self._has_told_stop):
             self._has_told_stop = True
             start = self._record_at_start.start

@@ -43,6 +43,7 @@ class Sample:
 
 
 def sample_of(pid: int) -> Sample:
+    """Measure the collectives, CPU time and I/O of a worker and its children, to tell a hang from slow work."""
     family = (pid, *processes.children(pid))
     return Sample(
         collectives=collectives.count_of(pid),
@@ -84,6 +85,10 @@ class StallMeter:
         return [rank for rank, count in counts.items() if count == min(counts.values())]
 
     def _stall(self, now: float) -> Stall | None:
+        """Return a `Stall` if no process has begun a collective for too long; otherwise None.
+
+        The limit follows from the timeouts, and grows with the longest pause that the script has made so far.
+        """
         learned_s = PAUSE_FACTOR * self._longest_pause_s
         longest_s = UNKNOWN_SHARE * self._timeouts.collective_timeout_s
         idle_limit_s = max(min(IDLE_FACTOR * self._timeouts.hang_s, longest_s), learned_s)
@@ -173,7 +178,11 @@ class HangWatch:
         return self._stall
 
     def check(self, pids: Mapping[int, int], hung_node: str | None, node_id: str) -> ProcessLoss | None:
-        """Report a hang once; returns the failure with which this node is to end the round, if any."""
+        """Report a hang once, and return the failure with which this node is to restart all processes, if any.
+
+        `hung_node` is the node that the stalls of all nodes blame, and `node_id` this one. Only the blamed node returns
+        a failure, and only with `on_hang=replace`.
+        """
         if hung_node is None or self._stall is None or not pids:
             self._first = None if self._stall is None else self._first
             return None
@@ -186,6 +195,7 @@ class HangWatch:
         return ProcessLoss(rank=self._first.rank, pid=self._first.pid, exit_code=1, error=error, is_hung=True)
 
     def _report(self, positions: Sequence[Position]) -> Position:
+        """Report a hang to the user, save the processes' stacks, and return the position of the one furthest behind."""
         saved = stacks_file(self._round_number + 1, positions)
         still_s = self._meter.sampled_at - self._meter.progressed_at
         message = f"the script has begun no collective for {still_s:.0f} s: {describe(positions)}"

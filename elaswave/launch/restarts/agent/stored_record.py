@@ -26,12 +26,17 @@ def _file_name(words: Sequence[str]) -> str:
 
 
 def store(words: Sequence[str], record: ResumeRecord) -> None:
+    """Write the record of a script's checkpoints to the run folder, in the background; `words` are its command.
+
+    Other nodes read it there, and so does a job that Slurm has requeued.
+    """
     if (folder := current_run_folder()) is not None:
         path = folder / _file_name(words)
         background.write(path, lambda: write_file(path, json.dumps(to_json(record))), retries=True)
 
 
 def _read(path: Path) -> ResumeRecord | None:
+    """Return the record in a file, or None if it is missing or invalid; an outage of the storage raises OSError."""
     try:
         return from_json(ResumeRecord, json.loads(path.read_text()))
     except (ValueError, ProtocolError):
@@ -43,12 +48,16 @@ def _read(path: Path) -> ResumeRecord | None:
 
 
 def of_this_run(words: Sequence[str]) -> ResumeRecord | None:
+    """Return the record of checkpoints that this run has stored for the command `words`; None if there is none."""
     folder = current_run_folder()
     return None if folder is None else outages.attempt(lambda: _read(folder / _file_name(words)), None)
 
 
 def first_record(words: Sequence[str]) -> ResumeRecord:
-    """Return the record with which a job begins: an empty one, unless Slurm has requeued the job."""
+    """Return the record of steps and checkpoints with which the job of the command `words` begins.
+
+    It is empty, unless Slurm has requeued the job.
+    """
     folder = current_run_folder()
     if folder is None or "SLURM_JOB_ID" not in os.environ or os.environ.get("SLURM_RESTART_COUNT", "0") == "0":
         return ResumeRecord()

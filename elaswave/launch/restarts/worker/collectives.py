@@ -57,6 +57,10 @@ def watch() -> None:
 
 
 def _publish(descriptor: int, stopping: threading.Event) -> None:
+    """Write this worker's count of collectives to a memory file each second, for the agent to detect a hang.
+
+    While the count stands still, the worker's stacks are published, too.
+    """
     previous = 0
     while not stopping.wait(INTERVAL_S):
         count = _count()

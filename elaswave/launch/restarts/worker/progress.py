@@ -37,9 +37,10 @@ def variables(began_before_s: float, begins_s: float) -> dict[str, str]:
 
 
 def watch() -> None:
-    """Post a digest of each file that this worker reads and the round before has written, if the agent asks so.
+    """Tell the agent which files from before the restart this worker reads, if the agent has asked for that.
 
-    Call this before the script begins.
+    Their digests show whether a script that fails again has resumed from a newer snapshot. Call this before the script
+    begins.
     """
     if not (times := os.environ.pop(ROUND_BEFORE, "")):
         return
@@ -47,6 +48,7 @@ def watch() -> None:
     seen: set[tuple[int, int]] = set()
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        """Post the digest of a file that is opened for reading, if the previous start wrote it (audit hook)."""
         if event != "open" or arguments[2] & os.O_ACCMODE != os.O_RDONLY or isinstance(arguments[0], int):
             return
         with contextlib.suppress(OSError, ValueError):

@@ -34,7 +34,14 @@ Hook = Callable[[Optimizer], None]
 
 
 class ResumeWatch:
+    """Records on rank 0 the checkpoints that the script saves, and checks that a restarted script has loaded one."""
+
     def __init__(self, board: Board, gates: Gates, *, is_checked: bool) -> None:
+        """Continue the record of checkpoints that the agent has left on the `board`, the memory that both share.
+
+        `gates` hold the script at the steps of injected faults. With `is_checked`, a restarted script that has not
+        loaded its checkpoint is stopped.
+        """
         self._board = board
         self._gates = gates
         self._is_checked = is_checked
@@ -51,12 +58,17 @@ class ResumeWatch:
         self._kept: dict[Path, Path] = {}  # by a file that was replaced before the first step, its earlier content
 
     def _post(self, record: ResumeRecord) -> None:
+        """Make `record` the present record of steps and checkpoints, and publish it for the agent."""
         self._record = replace(record, revision=record.revision + 1)
         self._board.post_record(self._record)
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     def follow(self, optimizer: Optimizer, as_hook: Callable[[Hook], Hook]) -> None:
+        """Begin to watch this optimizer: its weights identify checkpoints, and its `state_dict()` begins a save.
+
+        `as_hook` wraps a method so that it is safe to register with torch.
+        """
         self._optimizer = weakref.ref(optimizer)
         self._parameters = [weakref.ref(parameter) for parameter in parameters_of(optimizer)]
         self._training_thread = threading.get_ident()
@@ -64,6 +76,10 @@ class ResumeWatch:
         self._remove_hook = optimizer.register_state_dict_pre_hook(as_hook(self._at_state_dict)).remove
 
     def before_step(self, optimizer: Optimizer) -> None:
+        """Prepare for an optimizer step: fingerprint the weights until it is known whether the script has resumed.
+
+        After that, count a save that has begun as complete, and wait at the step of an injected fault.
+        """
         if not self._record.is_training:
             self._before_step = fingerprint_of(optimizer, list(parameters_of(optimizer)))
             return
@@ -72,6 +88,7 @@ class ResumeWatch:
         self._gates.wait_at(self._record.step_after(self._steps_taken) + 1)
 
     def after_step(self, steps_taken: int, t: float) -> None:
+        """Count a step that has ended at wall time `t`, and judge whether the script has resumed if that is open."""
         self._first_step_t = self._first_step_t or t
         if not self._record.is_training and self._before_step is not None:
             self._judge(self._before_step, t, may_load_later=steps_taken < self._record.steps_to_load)
@@ -97,7 +114,11 @@ class ResumeWatch:
         self._drop_kept()
 
     def _stop(self) -> NoReturn:
-        """Wait to be killed with all others: after an exception or a broken connection, a `finally` might save."""
+        """Stop a script that has ignored its checkpoint: put back the files that it has replaced, and tell the agent.
+
+        The process then waits to be killed with all others: after an exception or a broken connection, a `finally`
+        might save.
+        """
         try:
             self._restore_kept()
         finally:
@@ -111,11 +132,13 @@ class ResumeWatch:
         return [parameter for reference in self._parameters if (parameter := reference()) is not None]
 
     def _at_state_dict(self, optimizer: Optimizer) -> None:
+        """Take the script's call of `optimizer.state_dict()` as the beginning of a save, once in each step."""
         if self._record.is_training and self._state_dict_at != self._steps_taken:
             self._state_dict_at = self._steps_taken
             self._begin_save(fingerprint_of(optimizer, self._followed_parameters()))
 
     def _begin_save(self, fingerprint: Fingerprint) -> None:
+        """Record that a save of these weights has begun; it counts as a checkpoint only once it is confirmed."""
         saved = Saved(step=self._record.step_after(self._steps_taken), fingerprint=fingerprint)
         self._has_save_failed = False
         self._post(replace(self._record, unconfirmed=saved))
@@ -173,12 +196,14 @@ class ResumeWatch:
         self._kept[target] = kept
 
     def _restore_kept(self) -> None:
+        """Put back the files that the script has replaced before it turned out not to have loaded its checkpoint."""
         for target, kept in self._kept.items():
             file = StagedFile(target, hidden_beside(target, "0", "partial"))
             file.publish(kept.replace(file.prepare(target.name)))
             file.clean_up()
 
     def _drop_kept(self) -> None:
+        """Delete the backups of the files that the script has replaced before its first step, unless it has failed."""
         if hasattr(sys, "last_value"):  # the script has failed, and its next start needs them
             return
         while self._kept:

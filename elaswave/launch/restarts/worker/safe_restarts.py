@@ -33,6 +33,11 @@ def install(board_path: str) -> None:
 
 
 def _watch(board: Board, rank: int, local_rank: int) -> None:
+    """Install the hooks that tell the agent, through the `board`, of the script's steps and saves.
+
+    Rank 0 checks that a restarted script resumes, each node's first process counts steps, and all processes save
+    atomically unless that is switched off.
+    """
     from elaswave.launch.restarts.worker.resume_watch import ResumeWatch
     from elaswave.launch.restarts.worker.saves import Saver
     from elaswave.launch.restarts.worker.steps import StepCounter

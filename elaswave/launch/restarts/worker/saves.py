@@ -44,6 +44,7 @@ class Saver:
         self._has_warned = False
 
     def install(self) -> None:
+        """Replace `torch.save` by a version that leaves no cut file, for as long as the script is not elastic."""
         ATOMIC_SAVE.check()
         plain_save = torch.save
 
@@ -58,6 +59,10 @@ class Saver:
         torch.serialization.save = save  # the name by which pickle finds it
 
     def save(self, content: object, file: Any, write: Callable[[Any], None]) -> None:
+        """Do one `torch.save` of `content` to `file`, atomically if possible, and let the agent know of it.
+
+        `write` calls torch's own function with the path or file object to write to.
+        """
         watch = self._watch if os.getpid() == self._pid else None
         path = os.fspath(file) if isinstance(file, str | os.PathLike) else None
         with contextlib.nullcontext() if watch is None else watch.saving(content):
@@ -95,6 +100,7 @@ class Saver:
 
     @contextlib.contextmanager
     def _posted(self, save: Save) -> Iterator[None]:
+        """Show the agent a save as running in this context, so that it delays SIGTERM, or cleans up after a kill."""
         self._running.append(save)
         self._post()
         try:

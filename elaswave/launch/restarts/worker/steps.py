@@ -48,6 +48,11 @@ class StepCounter:
         register_optimizer_step_post_hook(self._as_hook(self._after_call))
 
     def _as_hook(self, method: Callable[[Optimizer], None]) -> Callable[..., None]:
+        """Wrap a method as an optimizer hook that warns and stops the counting if it can't read the optimizer.
+
+        The hook does nothing under `torch.compile`, in forks, and once the script has become elastic.
+        """
+
         def hook(optimizer: Optimizer, *_: Any) -> None:
             if torch.compiler.is_compiling():  # counting would break the script's graph
                 return
@@ -62,6 +67,10 @@ class StepCounter:
         return hook
 
     def _before_call(self, optimizer: Optimizer) -> None:
+        """Decide whether this call of `optimizer.step()` counts as a step of the script.
+
+        Only the calls of one optimizer count; another takes its place after `TAKE_OVER_STEPS` calls without it.
+        """
         call = _call_of(optimizer)
         if call is None:
             return
@@ -77,6 +86,7 @@ class StepCounter:
             self._watch.before_step(optimizer)
 
     def _after_call(self, optimizer: Optimizer) -> None:
+        """Count a finished `optimizer.step()` if `_before_call` has chosen it, and publish the count for the agent."""
         call = self._running
         if call is None or call[0] != id(optimizer):
             return
@@ -95,5 +105,6 @@ class StepCounter:
 
 
 def _call_of(optimizer: Optimizer) -> Call | None:
+    """Return the ids of an optimizer and its first parameter, which tell a script's calls of `step()` apart."""
     first = next(parameters_of(optimizer), None)
     return None if first is None else (id(optimizer), id(first))
