@@ -59,7 +59,10 @@ def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
 
 
 def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
-    """Return the columns of digests in which all survivors agree, and a new worker doesn't."""
+    """Return the indices of the values on which all survivors agree and a new worker doesn't, so it needs them.
+
+    Each row has one worker's digests, with a column for each value.
+    """
     return [
         column
         for column, digest in enumerate(survivors[0])
@@ -165,6 +168,12 @@ class Changes:
             self._apply(present, shared, "a new worker", recorder, len(survivors))
 
     def _note_changed_elsewhere(self, paths: set[str], present: Values) -> None:
+        """Remember the `paths` that have changed in other processes, with the holders of numbers, arrays and lists.
+
+        Warnings about changes that may have been missed then name only objects that are known to change.
+
+        A replacement uses them to warn only of those objects of libraries that are known to change.
+        """
         kinds = {path: type(present.by_path[path].thing) for path in paths & present.by_path.keys()}
         counted = [path for path, kind in kinds.items() if kind in (int, list, deque) or issubclass(kind, COMPUTED)]
         self.changed_elsewhere = paths.union(*map(holders_of, counted))
@@ -208,15 +217,19 @@ class Changes:
     # -- steps that a replay skips -------------------------------------------------------------------------------
 
     def small_values(self, roots: Roots, kept: Collection[int], read_max: int) -> Values:
-        """Read the script's values quickly enough for an inspection: only a sample of arrays above `read_max` bytes.
+        """Read the script's values quickly, for a check whether a replay may skip steps.
 
-        Optimizers aren't read. They come with the state, and one may be a wrapper of a kept one.
+        Of arrays above `read_max` bytes, only a sample is read. Optimizers aren't read: they come with the state, and
+        one may be a wrapper of a kept one.
         """
         assert self._baseline is not None
         return Values(roots, kept, self._baseline, read_max, reads_optimizers=False)
 
     def settable_changes(self, present: Values, digests_before: Mapping[str, int]) -> set[str]:
-        """Return the paths to set for all that differs from `digests_before`; for a tuple's entry, the tuple's path."""
+        """Return the paths that a replay must set if it skips the steps since `digests_before` were taken.
+
+        These are the values that differ by now; for an entry of a tuple, which can't be set, the tuple's path.
+        """
         assert self._baseline is not None
         paths = set[str]()
         for path, value in present.by_path.items():
@@ -231,13 +244,14 @@ class Changes:
         return paths
 
     def _is_set_in_place(self, value: Value) -> bool:
+        """Return whether a value is restored by writing into its object: a generator, or an array of the baseline."""
         assert self._baseline is not None
         return self._baseline.has_array(value.thing) or issubclass(type(value.thing), rng.GENERATOR_TYPES)
 
     def note_skipped(self, present: Values, paths: Collection[str], bytes_max: int) -> list[str]:
-        """Note that paths have changed in skipped steps, and return their values as texts of at most `bytes_max`.
+        """Note the paths that have changed in steps which a replay will skip, and encode their values for that replay.
 
-        Larger values are left out.
+        Values whose text would exceed `bytes_max` are left out.
         """
         self.skipped_paths.update(paths)
         too_long = {path for path in paths if path in present.by_path and _is_longer(present.by_path[path], bytes_max)}
@@ -246,11 +260,12 @@ class Changes:
         return [text for text in texts if text is not None]
 
     def take_skipped(self, present: Values, paths: Collection[str], texts: Sequence[str], device: torch.device) -> None:
-        """Set what `note_skipped` has returned in another process."""
+        """Set the script's values as a replay skips steps, from the `texts` of another process's `note_skipped`."""
         self.skipped_paths.update(paths)
         self._apply(present, [Change(*states.from_text(text, device)) for text in texts], "", None, witnesses=1)
 
     def _skipped_in(self, present: Values) -> set[str]:
+        """Return the paths that have changed in steps which a replay skips, and whose values can be compared here."""
         values = present.by_path
         return {path for path in self.skipped_paths if path in values and values[path].digest != UNKNOWN}
 
@@ -259,7 +274,14 @@ class Changes:
     def _apply(
         self, present: Values, changes: Sequence[Change], who: str, recorder: Recorder | None, witnesses: int
     ) -> None:
-        """Set the values that differ here; `who`: this process, for a warning. Without `recorder`, in silence."""
+        """Set the script's values that differ from another process's `changes`, and warn of those that can't be set.
+
+        Args:
+            present: this process's values.
+            who: what the warning calls this process.
+            recorder: gets an event with the paths; without one, there is neither an event nor a warning.
+            witnesses: how many processes are known to have these values.
+        """
         assert self._baseline is not None
         sets_values = self._setting is not ScriptState.NAME
         taken = list[str]()
@@ -372,6 +394,7 @@ def _counterpart(present: Values, change: Change) -> Value | None:
 
 
 def _try_to_assign(value: Value, change: Change, baseline: Baseline) -> bool:
+    """Set a value of the script to that of a change, and return whether that has worked."""
     try:
         with torch.no_grad():
             values.assign(value, change.value, baseline)

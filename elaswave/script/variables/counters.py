@@ -21,6 +21,7 @@ def count_of(counter: Any) -> ctypes.c_ssize_t | None:
 
 
 def is_counter(thing: Any) -> bool:
+    """Return whether an object is an iterator that `move` can set: that of a range, an `enumerate` or a `count`."""
     kind = type(thing)
     return kind is RangeIterator or (kind in (enumerate, itertools.count) and count_of(thing) is not None)
 
@@ -34,6 +35,7 @@ def rest_of(counter: Any) -> range | None:
 
 
 def position_of(counter: Any) -> Position:
+    """Return where a counting iterator stands, for `move`: its next number, and for a range how many are left."""
     if (rest := rest_of(counter)) is not None:
         return [rest.start, len(rest)]
     count = count_of(counter)
@@ -42,7 +44,7 @@ def position_of(counter: Any) -> Position:
 
 
 def move(counter: Any, position: Position, *, by_rest: bool) -> bool:
-    """Set a counter to a position, and return False if it can never have that position.
+    """Set a counting iterator to a position, as after skipped steps; return False if it can never have that one.
 
     `by_rest`: a range is to have as many numbers left as the position says, whichever they are.
     """

@@ -23,6 +23,7 @@ class RankHistory:
     """
 
     def __init__(self, data: bytes, step: int) -> None:
+        """Begin with a rank's variables as of `step`, encoded in `data` by `RankValues.encode`."""
         self.newest = values_of(data)
         self.is_outdated = False
         self._settled = values_of(data)
@@ -38,7 +39,10 @@ class RankHistory:
         return _apply(self.newest, message)
 
     def after(self, last_step: int) -> tuple[RankValues, int]:
-        """Return the values after the batches of the last known step up to `last_step`, and that step's number."""
+        """Return the rank's variables as of the newest known step up to `last_step`, and that step's number.
+
+        They are as that step's batches have left them. The changes of later steps are left out, as those are undone.
+        """
         values = values_of(self._settled.encode())
         step = self._settled_step
         messages = [*self._messages]
@@ -71,9 +75,10 @@ class FailedRank:
     outdated: set[str] = field(default_factory=set)
 
     def follow(self, step: int, resets: Resets) -> None:
-        """Apply the resets that the survivors' code has made after a step, outside of batches.
+        """Keep a failed rank's variables current, by repeating the resets that the survivors have made after `step`.
 
-        A path that this code has changed in any other way becomes `outdated`.
+        A reset is code outside of batches that zeroes or empties a value, as `total = 0` does. A path that such code
+        has changed in any other way becomes `outdated`.
         """
         if step < self.followed_step:
             return
@@ -110,21 +115,24 @@ def _value_of(change: Change | None) -> tuple[object, ...] | None:
 
 
 def _alters(record: Record, change: Change) -> bool:
+    """Return whether applying a change would give a record another value."""
     if (record.head, len(record.entries), record.data) != (change.head, change.length, change.data):
         return True
     return any(record.entries[position] != text for position, text in change.entries.items())
 
 
 def resets_among(paths: Iterable[str], values: RankValues) -> Resets:
-    """Return for each changed path its value if that is empty or zero, and otherwise None.
+    """Find the resets, such as `total = 0`, among changed paths, as these can be repeated for a failed rank.
 
-    An empty value is the same whatever a rank has had before; any other one may follow from that.
+    Each path maps to its value if that is empty or zero, and otherwise to None. An empty value is the same whatever a
+    rank has had before; any other one may follow from that.
     """
     records = ((path, values.records[path]) for path in paths if path in values.records)
     return {path: record.as_change() if _is_empty(record) else None for path, record in records}
 
 
 def _is_empty(record: Record) -> bool:
+    """Return whether a recorded value is zero, false or None, or is an array or container with nothing else."""
     kind, *details = json.loads(record.head)
     if kind == "value":
         return json.dumps(details[0]) in EMPTY_TEXTS

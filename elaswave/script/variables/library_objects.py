@@ -74,6 +74,7 @@ def _may_train(module: str) -> bool:
 
 @cache
 def role_of(kind: type) -> Role:
+    """Classify a type by what its objects mean for copying a library's object that holds one; see `Role`."""
     if issubclass(kind, objects.LOCKS):  # it guards the numbers of a meter as well as those of a connection
         return Role.NATIVE
     if issubclass(kind, SYSTEM_RESOURCES) or is_named_in(RESOURCES, kind):
@@ -94,9 +95,9 @@ def role_of(kind: type) -> Role:
 
 
 def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = None) -> Verdict:
-    """Judge a library's object by all that it holds, but for the `kept` ids. No code of the objects runs.
+    """Decide whether a library's object can be copied (`PLAIN`), by all that it holds but for the `kept` ids.
 
-    `seen` is filled with the object, and with its inner objects and containers, by id.
+    No code of the objects runs. `seen` is filled with the object, and with its inner objects and containers, by id.
     """
     verdict = Verdict.PLAIN
     seen = {} if seen is None else seen
@@ -123,6 +124,7 @@ def verdict_on(thing: Any, kept: Collection[int], seen: dict[int, Any] | None = 
 
 
 def _parts_of(holder: Any) -> list[Any]:
+    """Return an object's attribute values, and its entries if it is a short container."""
     entries = objects.entries_of(holder) if 0 < _length_of(holder) <= LONG_CONTAINER else None
     return [*objects.attributes_of(holder).values(), *(entries.values() if type(entries) is dict else entries or ())]
 

@@ -40,6 +40,13 @@ class MainValues:
     """
 
     def __init__(self, roots: Callable[[], Roots], kept_ids: Callable[[], Collection[int]], *, tells: bool) -> None:
+        """Prepare to follow the variables that only the main worker changes; nothing is scanned yet.
+
+        Args:
+            roots: returns the modules and running functions that hold the variables.
+            kept_ids: returns the ids of the objects whose contents all workers have.
+            tells: whether this is the worker that warns of values that are too large.
+        """
         self._script_roots = roots
         self._kept_ids = kept_ids
         self._tells = tells
@@ -114,6 +121,10 @@ class MainValues:
         self._callbacks = tuple(f"{node.address}," for node in map(self._watch.known_node, callbacks) if node)
 
     def _is_entered(self, reached: Reached) -> bool:
+        """Return whether the search for callbacks looks inside an object.
+
+        It skips long containers, and the script's objects that only a library holds, as these become roots.
+        """
         return len(reached.entries or ()) <= LONG_CONTAINER and not self._is_held_by_library(reached.thing)
 
     def _is_held_by_library(self, thing: Any) -> bool:
@@ -174,6 +185,7 @@ class MainValues:
         return [path for path, change in scan.changes.items() if not is_needed(path, change)]
 
     def _omit(self, scan: Scan, paths: Iterable[str]) -> None:
+        """Take these paths out of a scan's changes, and make their nodes report in full at their next change."""
         for path in paths:
             del scan.changes[path]
             scan.too_large.pop(path, None)
@@ -239,7 +251,11 @@ class MainValues:
         return self._report
 
     def learn(self, report: Mapping[str, Any]) -> None:
-        """Take the main worker's report, also in that worker; it may be the same as the last one."""
+        """Apply the main worker's report of its changed variables, and note which of them this worker has not changed.
+
+        This worker sets those if it becomes the main one. All workers call this, also the main one; the report may be
+        the same as the last.
+        """
         if not report:
             return
         self._is_report_taken = report == self._report
@@ -270,7 +286,10 @@ class MainValues:
             worker_log.warning(f"only the main worker changes {paths}: too large to pass to the next one; {REMEDY}")
 
     def state(self) -> dict[str, Any]:
-        """Return, for a new worker, the main worker's values, and which of them this worker hasn't set anew since."""
+        """Return the variables that only the main worker has changed, encoded for the `load` of a new worker.
+
+        With them come the paths among them that this worker hasn't set anew since.
+        """
         values = self._outbox.committed
         if not values.paths:
             return {}
@@ -279,7 +298,10 @@ class MainValues:
         return {"values": torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8), "paths": [*self._of_main]}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Take a survivor's `state` in a new worker, after its replay."""
+        """Take over what a survivor's `state` knows of the main worker's variables, in a new worker after its replay.
+
+        They are only stored, and set when this worker becomes the main one.
+        """
         if self._is_main:  # a successor, which has got them before it joined
             self._must_send_all = True
             return
@@ -327,6 +349,7 @@ class OnDevice:
 
     @property
     def is_busy(self) -> bool:
+        """Whether changes wait for copies that `start` has begun, and `finish` has not completed."""
         return bool(self._changes_in_reads)
 
     @property
@@ -337,7 +360,10 @@ class OnDevice:
         self._copies += copies
 
     def hold_back(self, scan: Scan) -> None:
-        """Take the changes with tensors on a device out of a scan, with those of the objects that hold them."""
+        """Take the changes with tensors on a device out of a scan, to report them once their bytes are on the host.
+
+        The changes of the objects that hold these tensors wait with them.
+        """
         if not scan.on_device and not self._changes:
             return
         held = dict[str, Change | None]()

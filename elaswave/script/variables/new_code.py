@@ -33,6 +33,7 @@ class _Counter:
         self._tool: int | None = None
 
     def start(self) -> None:
+        """Register with `sys.monitoring` to see each function's first call; do nothing without it or a free tool id."""
         if _monitoring is None or self._tool is not None:
             return
         self._tool = next((tool for tool in TOOL_IDS if _monitoring.get_tool(tool) is None), None)
@@ -51,6 +52,7 @@ class _Counter:
             _monitoring.set_local_events(self._tool, code, _monitoring.events.INSTRUCTION)
 
     def _on_start(self, code: CodeType, _offset: int) -> Any:
+        """Begin to count a function's instructions at its first call, if it is the script's own code."""
         module = sys._getframe(1).f_globals.get("__name__")
         is_generated = code.co_filename.startswith("<")  # as by `dataclass` or `torch.compile`, in the script's module
         if type(module) is str and not is_generated and module in sys.modules and objects.is_of_script(module):
@@ -58,6 +60,7 @@ class _Counter:
         return _monitoring.DISABLE
 
     def _on_instruction(self, _code: CodeType, _offset: int) -> Any:
+        """Count an instruction that runs for the first time, and turn its event off."""
         self.num_instructions += 1
         return _monitoring.DISABLE
 
@@ -77,5 +80,8 @@ def start_counting() -> None:
 
 
 def num_instructions() -> int:
-    """Return how many of the script's instructions have run for the first time; always 0 before Python 3.12."""
+    """Return how many of the script's instructions have run for the first time; always 0 before Python 3.12.
+
+    A replay doesn't skip a step in which this number has grown.
+    """
     return _counter.num_instructions

@@ -105,11 +105,13 @@ def running_frames() -> Iterator[tuple[str, types.FrameType]]:
 
 
 def script_modules() -> dict[str, Any]:
+    """Return the script's imported modules other than `__main__`, each by the prefix of its paths, `name:`."""
     return {f"{name}:": sys.modules[name] for name in _names_of_modules(len(sys.modules)) if name in sys.modules}
 
 
 @lru_cache(maxsize=1)
 def _names_of_modules(_imported: int) -> list[str]:
+    """Return the names of the script's imported modules; `_imported`, the count of all modules, keys the cache."""
     return [name for name in sorted(sys.modules) if name != "__main__" and is_of_script(name)]
 
 
@@ -156,6 +158,7 @@ def with_entries(container: Any, entries: Any) -> Any:
 
 
 def set_entries(container: Any, entries: Any) -> None:
+    """Replace all entries of a container in place, with the methods of its built-in base and not of its own class."""
     base: Any = next(base for base in (OrderedDict, *CONTAINERS) if issubclass(type(container), base))
     base.clear(container)
     if issubclass(base, dict):
@@ -241,6 +244,7 @@ def _is_filled(cell: types.CellType) -> bool:
 
 @cache
 def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
+    """Return the name and descriptor of each `__slots__` attribute of a class, and of the fields of a `partial`."""
     bases = [base for base in kind.__mro__ if base is partial or "__slots__" in vars(base)]
     members = [member for base in bases for member in vars(base).items()]
     return tuple(
@@ -349,6 +353,7 @@ def walk(
 
 
 def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
+    """Return the paths and values of an object's parts that `walk` goes on to, among its first `parts_left`."""
     parts = islice(reached.parts(), max(0, parts_left))
     return [(path, value) for path, _, value in parts if type(value) not in IMMUTABLE_TYPES]
 

@@ -28,7 +28,10 @@ MADE_BY = {np.random.Generator: np.random.default_rng, np.random.RandomState: np
 
 
 def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
-    """Set the script's objects to what such a checkpoint lists; with `tells`, warn of those that can't be set."""
+    """Set the script's objects to the values in `stored`, from a checkpoint of the older format without a journal.
+
+    With `tells`, warn of those that can't be set.
+    """
     listing = stored[0]
     lacking = list(stored[1])
     by_path = dict[str, Any]()

@@ -42,21 +42,25 @@ class OwnValues:
 
     @property
     def too_large(self) -> set[str]:
-        """Paths of the lasting values that are left out."""
+        """The paths of the changed values that are too large to capture, and that a replacement would miss.
+
+        Values that each step binds anew don't count.
+        """
         return {path for path, is_lasting in self._outbox.left_out.items() if is_lasting}
 
     def _roots(self) -> Roots:
         return variables_among(self._script_roots()) | {**self._further_roots()}
 
     def begin(self) -> None:
-        """Note the kept objects when a loop begins, and take the baseline at the first loop.
+        """Prepare the captures as a loop begins: note the objects to skip, which new workers get with the state.
 
-        What never changes after the baseline is never captured.
+        The first loop also takes the baseline; what never changes after that is never captured.
         """
         self._watch.kept = self._kept_ids()
         self._make_baseline()
 
     def _make_baseline(self) -> None:
+        """Take the first scan of the variables, against which changes are found, unless it has been taken."""
         if not self._watch.has_baseline:
             self._scan()
             self._scan()  # prepares the quick comparisons, which would else delay the first step
@@ -89,12 +93,15 @@ class OwnValues:
         return self._outbox.capture()
 
     def commit(self, capture: Capture) -> None:
-        """Apply a capture to the committed values, once all ranks have got it, and none that was made after it."""
+        """Make a capture's changes part of the values that the other ranks are known to have of this rank.
+
+        Call this once all ranks have got that capture, and none that was made after it.
+        """
         self.committed.update(capture.on_host(), capture.left_out)
         self._outbox.confirm(capture)
 
     def restore(self, values: RankValues, device: torch.device, paths: Collection[str] | None = None) -> list[str]:
-        """Set the variables of this process, or only some paths; returns the paths that couldn't be set.
+        """Set this process's variables to a rank's `values`, or only some `paths`; return those that couldn't be set.
 
         Without `paths`, the values become the committed ones, and captures that were made before are void.
         """

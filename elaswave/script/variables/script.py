@@ -47,6 +47,13 @@ class Script:
     """
 
     def __init__(self, setting: ScriptState, changes: Changes, kept: Kept, recorder: Recorder) -> None:
+        """Set up one training's access to the script's variables; nothing is read before its loop begins.
+
+        Args:
+            setting: `elasticity.script_state`, which says whether the variables are read and set.
+            changes: what the script has changed since its first loop, shared by all its trainings.
+            kept: the objects given to `job.keep`, which are left out.
+        """
         self._is_off = setting.is_off
         self.is_explicit = setting is ScriptState.EXPLICIT
         self.changes = changes
@@ -90,11 +97,16 @@ class Script:
                 self._held_by_framework[f"{name}#{len(self._held_by_framework) + 1}"] = thing
 
     def _roots(self) -> dict[str, Any]:
+        """Return where the paths of the script's variables begin: its modules, running functions and loader.
+
+        There are none if the script's state is off. After `return_to_step`, they are those of that step.
+        """
         if self._left_roots is not None:
             return dict(self._left_roots)
         return {} if self._is_off else roots_of_script() | {"job.steps(loader)": self.loader}
 
     def _undone_roots(self) -> dict[str, Any]:
+        """Return the roots of all that an undo covers: the script's variables, and objects that a framework holds."""
         return {} if self._is_off else self._roots() | self._held_by_framework
 
     def frames(self) -> Iterator[FrameType]:
@@ -111,6 +123,7 @@ class Script:
         return {*map(id, (*kept.tree.tensors(), *kept.parameters(), *optimizers, *whole))}
 
     def small_values(self, read_max: int) -> Values:
+        """Read the script's values quickly, with only a sample of each array above `read_max` bytes."""
         return self.changes.small_values(self._roots(), self._kept_ids(), read_max)
 
     def reachable_objects(self) -> Iterator[Reached]:
@@ -125,6 +138,11 @@ class Script:
     # -- code that runs twice ------------------------------------------------------------------------------------
 
     def _snapshot(self, *, is_of_step: bool = False) -> Undo | None:
+        """Return a snapshot of the script's variables, to undo code that runs twice; None if their state is off.
+
+        Objects of libraries with a `state_dict()`, such as schedulers, are left out between batches that a script gets
+        one by one, but not for a whole step (`is_of_step`).
+        """
         if self._is_off:
             return None
         # FSDP2 swaps sharded and gathered parameters, and leaves those of a model without a backward pass gathered.
@@ -137,12 +155,17 @@ class Script:
         return undo
 
     def _put_back(self, undo: Undo) -> list[str]:
+        """Set the variables back to a snapshot, note iterators that have advanced, and return the changed paths."""
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
         return paths
 
     def hides(self, number: int) -> bool:
-        """Return whether the script is not to see that it computes this batch, and mark the batch's row as shown."""
+        """Return whether what the script changes while it computes batch `number` must be undone afterwards.
+
+        That is so for a batch that is computed again, or where the script is to count only one batch of each row, a
+        group of consecutive batches. This marks the batch's row as shown.
+        """
         row = number // (self.visible_every or self._row_size)
         was_shown = row in self.shown_rows
         self.shown_rows.add(row)
@@ -158,11 +181,13 @@ class Script:
         self._show_anew(row_size)
 
     def _show_anew(self, row_size: int) -> None:
+        """Forget which batches the script has seen in this pass, and let it see one of each `row_size` from here on."""
         self._row_size = row_size
         self.shown_rows.clear()
         self._repeated_batches.clear()
 
     def snapshot_before_pass(self) -> None:
+        """Take a snapshot of the variables before a pass over a step's batches, for `undo_pass`."""
         self._before_pass = self._snapshot()
 
     def undo_pass(self, row_size: int) -> None:
@@ -189,8 +214,9 @@ class Script:
     def snapshot_before_batch(self, *, is_first_batch: bool = False) -> None:
         """Take a snapshot of the variables, so that the batch that follows leaves no trace.
 
-        A script that gets batches one by one ends each in the middle of its loop's body. So what is put back reaches
-        from there to there; but for the first batch of a step, from the top of the body to `end_iteration`.
+        In a script that gets batches one by one, a batch ends in the middle of the loop's body, so the undo reaches
+        from one such middle to the next. For a step's first batch, it reaches from the top of the body to
+        `end_iteration`.
         """
         if is_first_batch and self.visible_every:
             self._before_iteration = self._snapshot()
@@ -206,11 +232,14 @@ class Script:
 
     @property
     def will_put_back(self) -> bool:
-        """Whether the script computes a batch that it is not to see."""
+        """Whether the script's changes in the present batch will be undone afterwards."""
         return self._before_batch is not None or self._before_iteration is not None
 
     def carried_values(self) -> list[str]:
-        """Return the paths of the values that a batch's second computation has left different from its first."""
+        """Return the paths of the values that a batch's second computation has left different from its first.
+
+        The script carries these from batch to batch, as a counter; the determinism check reports them.
+        """
         return [] if self._before_batch is None else self._before_batch.other_values()
 
     def put_back(self) -> list[str]:
@@ -264,9 +293,10 @@ class Script:
         return self._can_repeat_steps and positions.keys() <= before.keys()
 
     def note_forward(self, *, is_in_next_step: bool) -> None:
-        """Keep the variables as a finished step has left them, before that step is computed again; see `go_forward`.
+        """Keep the variables as a finished step has left them, as a recovery is about to compute that step again.
 
-        Only a worker that has run the step keeps them.
+        `go_forward` sets them afterwards. `is_in_next_step`: the script has gone on to the following step. Only a
+        worker that has run the step keeps them.
         """
         if self._before_step is None:
             self._after_step = self._snapshot(is_of_step=True) if is_in_next_step else None
@@ -274,7 +304,10 @@ class Script:
             self._after_step = self._before_step if is_in_next_step else self._snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
-        """Put the variables back to the start of an earlier step: at once, or when the present step's code has run."""
+        """Put the variables back to `undo`, the snapshot from the start of an earlier step that is to be repeated.
+
+        Within a step, that happens only when the step's code has run.
+        """
         if self._before_step is not None:
             self._before_step = undo
         elif undo is not None:
@@ -336,12 +369,19 @@ class Script:
         return [path for path in paths if path in self.changes.changed_elsewhere]
 
     def stored(self, *, is_in_step: bool = False) -> Any:
+        """Return the values that the script has changed since its first loop began, for a checkpoint.
+
+        With `is_in_step`, they are for the main worker's successor, which goes on at this line and needs all, of any
+        size.
+        """
         return self.changes.stored(self._roots(), self._kept_ids(), is_in_step=is_in_step)
 
     def take_over(self, stored: Any) -> None:
+        """Set the values that another worker has `stored` in the midst of a step, in the main worker's successor."""
         self.changes.take_over(stored, self._roots(), self._kept_ids(), self._recorder)
 
     def restore(self, stored: Any, *, tells: bool) -> None:
+        """Set the script's values from a checkpoint, after a resumed run's replay; with `tells`, report the result."""
         self.changes.restore(stored, self._roots(), self._kept_ids(), self._recorder if tells else None)
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
@@ -351,6 +391,6 @@ class Script:
 
 
 def _has_more(kept: Any) -> bool:
-    """Return whether a kept object may hold more than its state, as scripts put their own values there."""
+    """Return whether an object given to `job.keep` may hold values of the script that its saved state lacks."""
     is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
     return is_filled or is_of_script(module_of(type(kept)))

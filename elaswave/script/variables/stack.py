@@ -37,7 +37,11 @@ Place = tuple[tuple[CodeType, int], ...]  # the instructions that are asking for
 
 
 def asking_place() -> Place:
-    """Return the instructions that are asking for a step: in generators such as tqdm's, then in the loop's function."""
+    """Return the code and offset of the instructions outside of elaswave that are asking for the next step.
+
+    Those in generators such as tqdm's come first, then that in the loop's function. They tell whether the loop is a
+    plain `for`.
+    """
     LOOP_INSPECTION.check()
     place = list[tuple[CodeType, int]]()
     frame: FrameType | None = sys._getframe()
@@ -73,7 +77,11 @@ class Stacks(NamedTuple):
 
 
 def read_stacks() -> Stacks | None:
-    """Return what the running functions hold on their stacks, or None if one of the stacks can't be read."""
+    """Return what the running functions hold on the interpreter's stack, such as the iterators of their loops.
+
+    A replay needs these to skip steps that the script takes with `next`. Return None if one of the stacks can't be
+    read.
+    """
     LOOP_INSPECTION.check()
     stacks = Stacks([], [], [])
     main = vars(sys.modules["__main__"])
@@ -123,9 +131,13 @@ def _sources_of(value: Any) -> list[Any] | None:
 
 
 def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> list[Any]:
-    """Return the `WRAPPERS` that are asking a source or a generator for an item. It takes a pass over all objects."""
+    """Return the iterators, such as `enumerate` or `zip`, that are asking a source or a generator for an item.
+
+    A source is an object of `source_kind` for which `is_source` holds. This takes a pass over all objects.
+    """
 
     def is_running(thing: Any, depth: int) -> bool:
+        """Return whether an object is a source or a running generator, or wraps one within `depth` levels."""
         if type(thing) is GeneratorType:
             return thing.gi_running
         if depth and (type(thing) in WRAPPERS or type(thing) is tuple):
@@ -139,9 +151,9 @@ def running_wrappers(source_kind: type, is_source: Callable[[Any], bool]) -> lis
 def objects_around(
     source_kind: type, is_source: Callable[[Any], bool], wrappers: Collection[type] = WRAPPERS, num_sources: int = 1
 ) -> list[Any]:
-    """Return all live objects of `source_kind` and `wrappers`, among them a running iterator and all that wraps it.
+    """Return all live objects of `source_kind` and `wrappers`, as candidates for a running iterator and its wrappers.
 
-    It also finds them if `gc.freeze()` has hidden them.
+    If `is_source` holds for fewer than `num_sources` of them, those that `gc.freeze()` has hidden are searched, too.
     """
     candidates = live_instances(source_kind, *wrappers)
     if sum(map(is_source, candidates)) < num_sources and gc.get_freeze_count():  # which walks all frozen objects

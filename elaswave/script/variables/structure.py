@@ -50,7 +50,9 @@ _unique_numbers = count()
 
 
 def structure_of(present: Values, models: Iterable[torch.nn.Module], *, has_framework: bool) -> Structure:
-    """Return what must be equal at two moments, if setting values alone is to lead from the first to the second.
+    """Return, by path, all about the script's objects that setting values can't restore, such as hooks and aliases.
+
+    A replay may skip the steps between two moments only if this structure is equal at both.
 
     Args:
         models: the kept models. The walk may end before it has seen all modules of a large one.
@@ -123,6 +125,10 @@ def forms_of_operands(operands: Iterable[Any], present: Values) -> list[Any]:
 
 
 def differing_paths(before: Structure, now: Structure) -> list[str]:
+    """Return the paths at which two structures differ, which keep a replay from skipping the steps between them.
+
+    The summary entries for methods and modules are named only if nothing else differs.
+    """
     paths = [path for path in before | now if before.get(path, ...) != now.get(path, ...)]
     return [path for path in paths if path not in (METHODS, MODULES)] or paths  # the others say more
 
@@ -159,7 +165,10 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = DATA_DEPTH) -> bool
 
 
 def _form_of(value: Value, seen: Seen) -> Any:
-    """Return the structure of an object that is no plain data: all that the values of its parts don't restore."""
+    """Return a comparable form of all about an object that setting its parts' values can't restore, as its hooks.
+
+    This is for objects that are no plain data. `seen` has those that were read already.
+    """
     thing = value.thing
     kind = type(thing)
     if issubclass(kind, torch.Tensor):
@@ -186,7 +195,10 @@ def _form_of(value: Value, seen: Seen) -> Any:
 
 
 def _form_of_code(thing: Any, seen: Seen) -> Any:
-    """Return the structure of a function, class or module; NotImplemented for other objects."""
+    """Return a comparable form of a function, class or module that changes when the script patches it.
+
+    Return NotImplemented for other objects.
+    """
     kind = type(thing)
     if kind is types.FunctionType:
         defaults = (*(thing.__defaults__ or ()), *(thing.__kwdefaults__ or {}).values())
@@ -241,7 +253,10 @@ def _modules_of(model: torch.nn.Module) -> int:
 
 
 def _beside_state(kept: Any, seen: Seen) -> Any:
-    """Return what a kept object's state lacks: a tensor's attributes, an optimizer's parameters, or its functions."""
+    """Return a comparable form of what a kept object holds beside its saved state, to notice changes of that.
+
+    That is a tensor's attributes, an optimizer's parameters, or any other object's functions.
+    """
     attributes = _attributes_of(kept)
     if issubclass(type(kept), torch.Tensor):
         return _inner_state(attributes, seen, 2)

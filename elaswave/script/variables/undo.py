@@ -87,6 +87,14 @@ class Undo:
         *,
         has_training_state: bool = False,
     ) -> None:
+        """Take the snapshot: note what each object that `roots` lead to holds, and copy arrays and generators' states.
+
+        Args:
+            roots: the script's modules and running functions.
+            left_out: ids of the objects to skip.
+            copied_max: the most bytes of tensors and arrays to copy; further ones can't be put back.
+            has_training_state: also include objects of libraries that have a `state_dict()`, such as schedulers.
+        """
         self.roots = roots
         self._left_out = left_out
         self._has_training_state = has_training_state
@@ -105,7 +113,10 @@ class Undo:
             seen.difference_update(map(id, roots.values()))
 
     def _note_all(self, roots: Roots, seen: set[int]) -> list[Reached]:
-        """Note all that the roots lead to, and return the objects of libraries at which the walk has stopped."""
+        """Add all that `roots` lead to to the snapshot; return the objects of libraries at which the walk has stopped.
+
+        `seen` has the ids to skip, and gets those of the visited objects.
+        """
         of_libraries = list[Reached]()
 
         def note_skipped(reached: Reached) -> None:
@@ -136,11 +147,15 @@ class Undo:
         return self._has_training_state and is_training_state(thing, self._left_out)
 
     def _is_entered(self, reached: Reached) -> bool:
+        """Return whether the snapshot includes an object's parts: it is put back itself, and is no long container."""
         is_short = len(reached.entries or ()) <= LONG_CONTAINER
         return is_short and (belongs_to_script(reached.thing) or self._is_state(reached.thing))
 
     def _plain_among(self, of_libraries: Iterable[Reached]) -> Roots:
-        """Return the plain ones among objects of libraries as further roots, and note an `Outline` of uncopied ones."""
+        """Return the objects of libraries that can be copied and put back ("plain"), as further roots of the snapshot.
+
+        Of the others, an `Outline` is noted to tell later whether they have changed, unless they belong to the process.
+        """
         plain = dict[str, Any]()
         for reached in of_libraries:
             inner = dict[int, Any]()
@@ -154,7 +169,7 @@ class Undo:
         return plain
 
     def _no_longer_plain(self, *verdicts: Verdict) -> list[str]:
-        """Return the paths of the objects of libraries that were plain, and have one of these verdicts since.
+        """Return the paths of the libraries' objects that the snapshot has copied, and that get these verdicts now.
 
         An object may have opened its file, for example.
         """
@@ -176,7 +191,7 @@ class Undo:
         return [*self._objects, *(reached for reached in self._empty_dicts if reached.thing)]
 
     def put_back(self) -> list[str]:
-        """Set everything to what it held; returns the paths of what held something else."""
+        """Set the script's objects back to what they held at the snapshot, and return the paths that had changed."""
         spared = tuple(f"{path}." for path in self._no_longer_plain(Verdict.OPAQUE, Verdict.OF_PROCESS))
         candidates = [reached for reached in self._candidates() if not f"{reached.path}.".startswith(spared)]
         changed = [path for reached in candidates for path in _put_back_parts(reached)]
@@ -246,6 +261,7 @@ def is_plain(array: Any) -> bool:
 
 
 def _is_entered(reached: Reached) -> bool:
+    """Return whether a walk goes on into an object's parts: it belongs to the script, and is no long container."""
     return len(reached.entries or ()) <= LONG_CONTAINER and belongs_to_script(reached.thing)
 
 
@@ -255,6 +271,7 @@ def _holds_iterator(reached: Reached) -> bool:
 
 
 def _are_equal(now: Any, before: Any) -> bool:
+    """Return whether two tensors, or two arrays, have the same content; their bytes are compared where possible."""
     if not isinstance(now, torch.Tensor):
         return now.tobytes() == before.tobytes()
     if _is_one_block(now) and _is_one_block(before) and (now.dtype, now.shape) == (before.dtype, before.shape):
@@ -283,6 +300,10 @@ def _is_other_value(before: Any, now: Any) -> bool:
 
 
 def _parts_with_other_values(reached: Reached) -> list[str]:
+    """Return the paths of an object's numbers and arrays that have other values than when it was `reached`.
+
+    If its length has changed, or an entry of a list was replaced, return only the object's own path.
+    """
     now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
     is_list = isinstance(reached.entries, list) and not issubclass(type(reached.thing), tuple | frozenset)
     if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):

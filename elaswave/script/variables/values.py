@@ -76,6 +76,10 @@ class Values:
         reads_optimizers: bool = True,
         reads_results: bool = False,
     ) -> None:
+        """Walk all that the script's `roots` lead to, and compute a digest of each value, for comparisons by path.
+
+        `baseline` is what the script held when its first loop began; see the class for the other arguments.
+        """
         self.by_path: dict[str, Value] = {}
         self.left_out = left_out
         self._baseline = baseline
@@ -106,6 +110,7 @@ class Values:
         return {path: value for path, value in self.by_path.items() if value.digest not in (UNKNOWN, before.get(path))}
 
     def as_baseline(self) -> Baseline:
+        """Return these values' digests, and weak references to the arrays, as the baseline for later changes."""
         things = [value.thing for value in self.by_path.values()]
         arrays = {id(thing): weakref.ref(thing) for thing in things if issubclass(type(thing), ARRAYS)}
         return Baseline({path: value.digest for path, value in self.by_path.items()}, arrays)
@@ -114,6 +119,7 @@ class Values:
         return id(reached.thing) not in self._whole
 
     def _add(self, reached: Reached) -> None:
+        """Store the digest of an object that the walk has reached, and add its parts, unless it counts as one value."""
         value = self.by_path.setdefault(reached.path, Value(reached.thing, None, ""))
         whole = self._digest_of_whole(reached)
         if whole is not None:
@@ -182,6 +188,7 @@ def _digest_of_entries(entries: Any) -> int | None:
 
 
 def _digest_of_array(array: Any, read_max: int) -> int:
+    """Return a digest of an array's shape, dtype and bytes; above `read_max` bytes, of evenly spaced elements only."""
     form = f"{tuple(array.shape)} {array.dtype}"
     count = array.numel() if isinstance(array, torch.Tensor) else array.size
     if array.nbytes > read_max and count > SAMPLE:
@@ -274,7 +281,10 @@ def _data_of(thing: Any, kept: Collection[int], depth: int = 16) -> Any:
 
 
 def assign(value: Value, sent: Any, baseline: Baseline) -> None:
-    """Set a path of this process to what another process has sent; objects stay the same ones where they can."""
+    """Set the script's `value` to what another process has `sent`; objects stay the same ones where they can.
+
+    Only an array that is in the `baseline` is overwritten in its memory, as a newer one may be a view of other data.
+    """
     thing = value.thing
     kind = type(value.thing)
     if issubclass(kind, rng.GENERATOR_TYPES):

@@ -64,6 +64,11 @@ class Holder(Node):
     )
 
     def begin(self, thing: Any, scan: Scan, *, is_inner_watched: bool = True) -> None:
+        """Start to watch an object: note its attributes and entries, and queue nodes for the objects among them.
+
+        An object that was made after the first scan, the baseline, is reported as a change. Without `is_inner_watched`,
+        a module's layers are left out.
+        """
         self.base: Any = base_of(self.kind)
         self.is_inner_watched = is_inner_watched
         self.short_max = OBJECTS_MAX if self.step == "_modules" else LONG_CONTAINER
@@ -89,6 +94,7 @@ class Holder(Node):
             self._compare_entries(thing, scan, is_first=True)
 
     def _clear_entries(self) -> None:
+        """Forget all that is known of the container's entries."""
         self.values: list[Any] = []
         self.value_identities = array("Q")
         self.value_kinds: list[type] = []  # of a short container
@@ -112,6 +118,7 @@ class Holder(Node):
 
     @property
     def is_compared_in_part(self) -> bool:
+        """Whether a scan that saves time may miss a change, as the container is too long or has too many objects."""
         length = len(self.values)
         is_history = self.base is list and self.is_recorded
         has_many_objects = (self.is_long or is_history) and len(self.children) > VISITED_MAX
@@ -119,12 +126,18 @@ class Holder(Node):
         return has_many_objects or self.has_unwatched_objects or is_windowed
 
     def collects(self, scan: Scan) -> bool:
-        """Return whether the container's entries are meant to last, as in a growing list or one of the baseline."""
+        """Return whether the container keeps its entries beyond a step, so that a replacement would miss one.
+
+        That holds for a list that has changed in place and outlasted a step, and for any container of the first scan.
+        """
         is_growing_list = self.base is list and self.is_lasting and self.has_outlasted_step(scan)
         return is_growing_list or (self.base is not None and self.born == BASELINE)
 
     def check(self, thing: Any, scan: Scan) -> None:
-        """Report the parts that have changed. A branch that has long been unchanged is compared as a whole."""
+        """Compare the object with what is known of it, and report the changed parts to the `scan`.
+
+        A branch that has long been unchanged gets a `QuietBranch`, which compares it as a whole, and faster.
+        """
         if self.branch is not None:
             if scan.is_limited and self.branch.is_unchanged(thing, scan):
                 return
@@ -161,12 +174,14 @@ class Holder(Node):
         self.is_recorded = False
 
     def give_up(self, scan: Scan) -> None:
+        """Stop watching the object and all its parts for good, and report it as too large to copy."""
         self._drop_parts(scan)
         self._clear_entries()
         self.wake()
         super().give_up(scan)
 
     def drop(self, scan: Scan) -> None:
+        """Remove this node and those of all its parts, as its path doesn't lead to the object any more."""
         self._drop_parts(scan)
         self.branch = None
         self.is_given_up = True  # parts that wait for a node get none
@@ -177,7 +192,7 @@ class Holder(Node):
             self.drop_part(step, scan)
 
     def drop_part(self, step: Any, scan: Scan) -> None:
-        """Remove the node or the reported value of one part, and report that its path has no value."""
+        """Forget the attribute or entry at `step`, a name or a position, and report that its path has no value."""
         if (child := self.children.pop(step, None)) is not None:
             child.drop(scan)
         elif (path := self.reported.pop(step, None)) is not None:
@@ -234,6 +249,10 @@ class Holder(Node):
                 self._visit(step, child, attributes[step], scan)
 
     def _is_watched(self, name: Any) -> bool:
+        """Return whether changes of the attribute `name` are reported.
+
+        The hooks and the mode of a torch module are not, nor are the `__` names of a Python module.
+        """
         if issubclass(self.kind, nn.Module):
             return name not in MODULE_TABLES and (self.is_inner_watched or name != "_modules")
         return type(name) is str and not (name.startswith("__") and issubclass(self.kind, ModuleType))
@@ -253,11 +272,17 @@ class Holder(Node):
         return changed
 
     def _drop_attribute(self, name: str, scan: Scan) -> None:
+        """Forget an attribute's old value or node, and report that its path has no value."""
         if self.simple_values.pop(name, MISSING) is not MISSING:
             self.reported[name] = self.locate(name)[0]  # it may have been restored to the value that it had
         self.drop_part(name, scan)
 
     def _set_attribute(self, name: str, value: Any, scan: Scan, *, is_first: bool) -> None:
+        """Note an attribute's new value: report an immutable one, or queue a node for an object.
+
+        `is_first`: the holder is scanned for the first time. Values of the baseline, the very first scan, aren't
+        reported.
+        """
         if not is_immutable(value):
             self._drop_attribute(name, scan)
             scan.add_part(self, name, value, is_first=is_first)
@@ -270,6 +295,7 @@ class Holder(Node):
         self._report_value(name, value, scan)
 
     def _report_value(self, step: Any, value: Any, scan: Scan) -> None:
+        """Report the immutable value of the attribute or entry at `step` under its own path, unless it is too large."""
         path, address = self.locate(step)
         self.reported[step] = path
         if type(value) in (str, bytes, tuple) and len(value) > (WORK_MAX if type(value) is tuple else VALUE_BYTES_MAX):
@@ -323,7 +349,10 @@ class Holder(Node):
         *,
         is_first: bool,
     ) -> None:
-        """Store and report the entries at the `changed` positions, or give up on a container that costs too much."""
+        """Store and report the entries at the `changed` positions, or give up on a container that costs too much.
+
+        `keys` and `values` are the container's from position `start` on. `is_first`: it is scanned for the first time.
+        """
         if not is_first:
             known = len(self.values)
             length = start + len(values)
@@ -360,6 +389,7 @@ class Holder(Node):
 
     @property
     def _compared_max(self) -> int:
+        """The most entries that a time-saving scan compares in full; of more, only the end and a moving window."""
         if self.base is list:
             return LIST_COMPARED_MAX
         is_data_set = self.born == BASELINE and not self.is_recorded and len(self.children) > self.short_max
@@ -422,6 +452,10 @@ class Holder(Node):
                 scan.add_part(self, position, values[position - start], is_first=is_first)
 
     def _report_entries(self, thing: Any, changed: list[int], scan: Scan) -> None:
+        """Report the container with its entries at the `changed` positions; with all, if no earlier report has them.
+
+        A time-saving scan leaves the container out if that would be too many.
+        """
         positions = changed if self.is_recorded else range(len(self.values))
         if len(positions) > ENTRIES_MAX and scan.is_limited:
             self.refuse(scan)
@@ -457,6 +491,10 @@ class Holder(Node):
         self._visit_at([step for step in self.children if type(step) is int], thing, values, scan)
 
     def _visit_at(self, positions: Iterable[int], thing: Any, values: list[Any], scan: Scan) -> None:
+        """Check the nodes of the entries at these positions, if they are still the same objects.
+
+        `values` are the last entries of the container `thing`, which were read already.
+        """
         start = len(self.values) - len(values)
         for position in positions:
             if (child := self.children.get(position)) is not None:
@@ -477,7 +515,10 @@ class Holder(Node):
         return next(islice(dict.values(thing), step, None), MISSING)
 
     def locate(self, step: Any) -> tuple[str, str]:
-        """Return the path and the address of a part."""
+        """Return the two names of the attribute or entry at `step`: its path for people, and its address as JSON.
+
+        Another process follows the address to restore the part.
+        """
         if type(step) is str:
             separator = "" if self.path[-1:] in ("", ":") else "."
             return f"{self.path}{separator}{step}", f"{self.address},{text_of(step)}"
@@ -501,6 +542,7 @@ def _without_ids(keys: list[Any], scan: Scan) -> list[Any]:
 
 
 def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:
+    """Return the values at these positions as JSON texts, with `PART` for each mutable object."""
     chosen = [*map(values.__getitem__, positions)]
     if object not in map(type, chosen):
         return texts_of(chosen)
@@ -531,10 +573,12 @@ def _attributes_of(thing: Any) -> Mapping[str, Any]:
 
 @lru_cache(maxsize=256)
 def _head_of_object(kind: type, names: tuple[str, ...] | None) -> str:
+    """Return the JSON that describes an object in its record: its class, and the attributes' `names` if given."""
     return json.dumps(["object", *name_of_class(kind), *([] if names is None else [names])])
 
 
 def _head_of_container(container: Any) -> str:
+    """Return the JSON that describes a container in its record: its class, and its `maxlen` or default factory."""
     if issubclass(type(container), defaultdict):
         return _head_with_option(type(container), name_of_class(container.default_factory))
     return _head_with_option(type(container), container.maxlen if issubclass(type(container), deque) else None)

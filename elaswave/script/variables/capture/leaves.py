@@ -65,12 +65,14 @@ class Array(Node):
 
     @property
     def _is_rarely_read(self) -> bool:
+        """Whether scans read the array's bytes only now and then: it is large, or one of many in a container."""
         return self.is_sampled or (self.parent.base is not None and len(self.parent.children) > READ_EVERY)
 
     def watches(self, thing: Any) -> bool:
         return self.reference() is thing
 
     def begin(self, thing: Any, scan: Scan) -> None:
+        """Start to watch an array: only note its bytes if it was there at the first scan, and otherwise report it."""
         self.reference = weakref.ref(thing)
         self.version = version_of(thing)
         self.hides_changes = False
@@ -86,6 +88,7 @@ class Array(Node):
             self._report(thing, scan)
 
     def check(self, thing: Any, scan: Scan) -> None:
+        """Report the array if it has changed, judged by a tensor's version counter or, when due, by its bytes."""
         if self.is_given_up:
             return
         if (version := version_of(thing)) != self.version:
@@ -103,6 +106,7 @@ class Array(Node):
             self._report(thing, scan)
 
     def refuse(self, scan: Scan) -> None:
+        """Leave the array out of a capture that has no room for it, and cancel its copy from the device."""
         if isinstance(self.content, Staged):
             self.content.is_wanted = False
         super().refuse(scan)
@@ -159,7 +163,10 @@ class Array(Node):
         return False
 
     def _report(self, thing: Any, scan: Scan) -> None:
-        """Report the array with its bytes, or leave it out if it is too large or can't be read."""
+        """Add the array with its bytes to the scan's changes, so that another process can restore it.
+
+        It is left out if it is too large or can't be read. A large one that lasts beyond a step isn't watched any more.
+        """
         self.probe = None
         self.content = None
         self.is_reported = True
@@ -188,6 +195,7 @@ class Array(Node):
 
 
 def is_readable(array: Any) -> bool:
+    """Return whether a tensor's or array's bytes can be copied: it is dense and has all its numbers here."""
     try:
         return is_plain(array.detach() if isinstance(array, torch.Tensor) and array.grad_fn is not None else array)
     except RuntimeError:  # such as a tensor within `vmap`
@@ -208,12 +216,14 @@ def _has_data_on_host(array: Any) -> bool:
 
 
 def _sample_of(array: Any) -> Any:
+    """Return a few evenly spaced elements along each axis, by which a large array is checked for changes."""
     count = SAMPLED_PER_AXIS.get(array.ndim, 2)
     array = array.detach() if isinstance(array, torch.Tensor) else array
     return array[tuple(slice(None, None, 1 + size // count) for size in array.shape)]
 
 
 def _head_of_array(array: Any) -> str:
+    """Return the JSON that describes an array in its record: all that a restore needs besides the bytes."""
     if type(array) is np.ndarray:
         return _head_of_numpy(array.dtype, array.shape, array.flags.fnc)
     is_trained = array.requires_grad and array.is_leaf
@@ -240,10 +250,12 @@ class Generator(Node):
     __slots__ = ("state",)
 
     def begin(self, thing: Any, scan: Scan) -> None:
+        """Start to watch a random generator, and report its state unless it was there at the first scan."""
         self.state = _comparable_state(thing) if self.born == BASELINE else None
         self.check(thing, scan)
 
     def check(self, thing: Any, scan: Scan) -> None:
+        """Report the random generator's state if it has changed, so that another process can go on from there."""
         if (state := _comparable_state(thing)) == self.state:
             return
         self.state = state
@@ -279,11 +291,13 @@ class Uncopied(Node):
         return self.outline is not None
 
     def begin(self, thing: Any, scan: Scan) -> None:
+        """Start to watch an object that can't be copied; one that was made after the first scan counts as changed."""
         self.outline = Outline(thing) if self.born == BASELINE else None
         if self.outline is None:
             self._report(scan)
 
     def check(self, thing: Any, scan: Scan) -> None:
+        """Report once that the object's attributes have changed since the first scan."""
         if self.outline is not None and self.outline.differs_from(thing):
             self.outline = None
             self._report(scan)
@@ -293,6 +307,10 @@ class Uncopied(Node):
         super().drop(scan)
 
     def _report(self, scan: Scan) -> None:
+        """Add a change without a value to the scan, which says that this object has changed but can't be copied.
+
+        A process that takes over the rank's variables can then warn that it lacks the object's contents.
+        """
         scan.set(f"{self.path}.{CONTENTS}", Change(f'{self.address},"{CONTENTS}"', False, f'["value",{UNKNOWN}]'))
 
 
@@ -306,6 +324,10 @@ class Members(Node):
         return len(self.members) >= MEMBERS_PER_SCAN
 
     def begin(self, thing: Any, scan: Scan) -> None:
+        """Start to watch a set: note its members if it was there at the first scan, and otherwise report them.
+
+        A set of the first scan that holds mutable objects isn't watched.
+        """
         self.is_recorded = False
         self.members: set[Any] = set()
         if self.born != BASELINE:
@@ -316,6 +338,7 @@ class Members(Node):
             self.is_given_up = True  # in silence: objects have no name in another process
 
     def check(self, thing: Any, scan: Scan) -> None:
+        """Report the set if its members have changed; those of a large set of equal length are compared less often."""
         if self.is_given_up:
             return
         is_due = scan.number % (1 + len(self.members) // MEMBERS_PER_SCAN) == 0 or not scan.is_limited

@@ -47,6 +47,15 @@ class Scan:
     def __init__(
         self, number: int, owners: dict[int, "Node"], kept: Collection[int], *, is_limited: bool, splits_dicts: bool
     ) -> None:
+        """Begin a pass over the script's variables that has found no changes yet.
+
+        Args:
+            number: counts the scans; the first one is the baseline.
+            owners: by an object's id, the node of the first path to it.
+            kept: ids of the objects that aren't watched, as new workers get them with the training state.
+            is_limited: whether to save time by comparing large objects only in part.
+            splits_dicts: whether a simple value in a short dict is also reported by its own path.
+        """
         self.number = number
         self.owners = owners
         self._kept = kept
@@ -80,6 +89,7 @@ class Scan:
         self.new_parts.append(NewPart(holder, step, thing, is_baseline, self.work if is_first else None))
 
     def set(self, path: str, change: Change | None) -> None:
+        """Record a path's change in this scan, replacing an earlier one; None says that the path has no value."""
         self.activity += 1
         self.changes[path] = change
         if self.too_large:
@@ -111,6 +121,7 @@ class Node:
     )
 
     def __init__(self, place: Place, thing: Any, born: int) -> None:
+        """Make the node that watches `thing` at a place in the tree; `born` is the number of the scan that found it."""
         self.parent, self.step, self.path, self.address = place
         self.depth: int = self.parent.depth + 1 if self.parent else 0
         self.is_far: bool = self.parent is not None and (self.parent.is_far or self.parent.is_long)
@@ -145,12 +156,13 @@ class Node:
         scan.nodes[self.path] = self
 
     def has_outlasted_step(self, scan: Scan) -> bool:
+        """Return whether the object has lived longer than a training step, judged by the number of scans since."""
         return self.born == BASELINE or scan.number - self.born >= LASTING_SCANS
 
     def leave_out(self, scan: Scan) -> None:
-        """Report that the object has changed but is too large, and whether it lasts.
+        """Report that the object has changed but is too large to copy, and whether a replacement would miss it.
 
-        Nobody misses an object that each step binds anew.
+        Nobody misses an object that each step binds anew, only one that lasts or that a container collects.
         """
         scan.set(self.path, None)
         is_collected = self.parent is not None and self.parent.collects(scan)
@@ -176,7 +188,10 @@ class Node:
             self.parent.wake()
 
     def drop(self, scan: Scan) -> None:
-        """Remove the node, as its path doesn't lead to the object any more; its aliases become orphans."""
+        """Remove the node, as its path doesn't lead to the object any more, and report that the path has no value.
+
+        Other paths to the object, its aliases, are queued as orphans, so that one of them takes the node's place.
+        """
         scan.set(self.path, None)
         if self.is_lasting:
             scan.dropped_lasting[self.path] = self.identity

@@ -48,6 +48,10 @@ class Outbox:
             self._copies = [copy for copy in self._copies if copy.is_awaited] + copy_on_devices(scan)
 
     def add(self, changes: Mapping[str, Change | None], too_large: Mapping[str, bool]) -> None:
+        """Merge changes by path into those that wait to be sent, and update which paths are left out.
+
+        `too_large` has the changed paths that aren't copied, each with whether its value lasts beyond a step.
+        """
         for path, change in changes.items():
             if change is not None or path in self.pending or path in self.committed.records:
                 self.pending[path] = _merged(self.pending.get(path), change)
@@ -86,6 +90,7 @@ class Outbox:
         return self.committed.size + self._growth_max > TOTAL_BYTES_MAX
 
     def capture(self) -> Capture:
+        """Return a snapshot of the changes that wait to be sent; they stay pending until `confirm`."""
         return Capture(dict(self.pending), [*self.left_out], self._copies, self._commits)
 
     def confirm(self, capture: Capture) -> None:
@@ -130,6 +135,10 @@ def limit_changes(scan: Scan) -> int:
 
 
 def _refuse(path: str, change: Change, scan: Scan) -> None:
+    """Take one change out of a scan because the capture has no room for it, and note its path as too large.
+
+    A tensor that is only read in case it has changed is just dropped.
+    """
     if change.is_probe:
         del scan.changes[path]  # the next scan reports the tensor if it has changed
     elif (node := scan.nodes.get(path)) is not None:

@@ -41,6 +41,7 @@ class QuietBranch:
     __slots__ = ("_arrays", "_levels", "_references", "_versions")
 
     def __init__(self, top: Any) -> None:
+        """Flatten what the nodes below the holder `top` know into one table for each depth, for `is_unchanged`."""
         self._levels: list[Level] = []
         self._arrays: list[Array] = []
         holders = [top]
@@ -50,7 +51,10 @@ class QuietBranch:
         self._versions = [node.version for node in self._arrays]
 
     def _add_level(self, holders: Sequence[Any]) -> list[Any]:
-        """Add the `Level` of these holders, and return the holders of the next level."""
+        """Add a `Level` with the lengths, ids and types that these holders' parts must keep to count as unchanged.
+
+        Return the holders among those parts, which make the next level.
+        """
         lengths: list[int] = []
         mask: list[bool] = []
         identities: list[int] = []
@@ -90,7 +94,11 @@ class QuietBranch:
         return next_holders
 
     def is_unchanged(self, top: Any, scan: Scan) -> bool:
-        """Return whether the branch is unchanged. If not, its holders have to compare their parts one by one."""
+        """Return whether the object `top` and all below it still hold the same objects, comparing level by level.
+
+        If so, parts that compare themselves, such as sets, report their changes to `scan`. If not, the holders have to
+        compare their parts one by one.
+        """
         things = [top]
         others: list[tuple[Node, Any]] = []
         for num_objects, num_tables, lengths, mask, identities, picks, kinds, num_holders, nodes in self._levels:

@@ -50,6 +50,7 @@ def text_of(value: Any) -> str:
 
 
 def texts_of(values: Sequence[Any]) -> list[str]:
+    """Return `text_of` each value, with a faster way for many floats."""
     if len(values) > 8 and {*map(type, values)} == {float}:
         return json.dumps(values)[1:-1].split(", ")
     return [*map(text_of, values)]
@@ -147,6 +148,7 @@ class Change(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The approximate bytes of the change, which count towards the limits of a capture and of a rank's values."""
         data_bytes = self.data.size if isinstance(self.data, Staged) else len(self.data)
         entries_bytes = sum(map(len, self.entries.values())) + len(self.entries) if self.entries else 0
         return 2 * len(self.address) + len(self.head) + data_bytes + entries_bytes + RECORD_BYTES
@@ -209,6 +211,7 @@ class Capture:
         return any(copy.block is not None for copy in self._copies)
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the blocks on devices that must reach the host before `encode`, each with its receiving function."""
         return [(copy.block, copy.receive) for copy in self._copies if copy.block is not None]
 
     def encode(self) -> bytes:
@@ -221,6 +224,10 @@ class Capture:
 
 
 def _on_host(change: Change | None) -> Change | None:
+    """Return a change with the bytes that were read from the device in place of their placeholder.
+
+    Return None if the tensor has turned out to be as at the first scan.
+    """
     if change is None or type(change.data) is not Staged:
         return change
     assert change.data.data is not None, "the reads of a capture are finished before it is encoded"
@@ -264,6 +271,10 @@ class Record:
         return _digest_of(self.digest_of_entries(), [self.head, _hash(self.data).hexdigest()])
 
     def digest_of_entries(self) -> int:
+        """Return a digest of the container's entries, hashing only the pages that have changed since the last call.
+
+        The order of a set's members doesn't count.
+        """
         if self.head.startswith('["set"'):
             return _digest_of(0, sorted(self.entries))
         while self._changed_pages:
@@ -281,6 +292,7 @@ class Record:
         return change.size - (self.size - self.entries_bytes) - sum(map(len, replaced)) - len(replaced)
 
     def apply(self, change: Change) -> None:
+        """Update the record to the value after a change, whose bytes must be on the host."""
         address, is_lasting, head, length, entries, data = change
         assert type(data) is bytes
         self.address, self.is_lasting, self.head, self.data = address, is_lasting, head, data
@@ -289,6 +301,7 @@ class Record:
         self.size = 2 * len(address) + len(head) + len(data) + self.entries_bytes + RECORD_BYTES
 
     def _set_entries(self, length: int, entries: Mapping[int, str]) -> None:
+        """Resize the entries to `length` and set the given positions, updating the size and the pages to hash again."""
         known = self.entries
         if length < len(known):
             self._changed_pages.update(range(length // PAGE, len(known) // PAGE + 1))

@@ -44,6 +44,10 @@ class Restoration:
     def __init__(
         self, roots: Roots, watch: Watch, device: torch.device, *, copies_passing_objects: bool = False
     ) -> None:
+        """Prepare to set the variables below `roots`, the script's modules and running functions.
+
+        Tensors that were on a device go to `device`. See the class for the other arguments.
+        """
         self._roots = roots
         self._watch = watch
         self._device = device
@@ -74,12 +78,16 @@ class Restoration:
         return [path for path in paths if path not in self._done or path in self._incomplete]
 
     def add(self, address: Address, path: str, record: Record) -> None:
+        """Choose a record to be restored at an address, and note the steps that lead there from its root."""
         self._records[address] = path, record
         for length in range(1, len(address)):
             self._steps[address[:length]][address[length]] = None
 
     def _target(self, address: Address) -> Any:
-        """Return the object that an alias of this address refers to; a copy if it is passing and not chosen."""
+        """Return the object for a variable that was recorded as a second reference to the object at `address`.
+
+        If that object is short-lived and its own path isn't to be restored, the variable gets a separate copy.
+        """
         if address not in self._unchosen or self._unchosen[address][1].is_lasting:
             return self._resolve(address)
         if address not in self._copies:
@@ -122,7 +130,11 @@ class Restoration:
         return thing
 
     def _new_or_present(self, address: Address, new: Any, present: Any) -> Any:
-        """Choose between two objects of a library: it can't use an incomplete one, and may refer to the present one."""
+        """Choose whether a library's object at an address becomes the `new`, restored one, or stays the `present` one.
+
+        It stays if the new one lacks an attribute, or if both hold the same, as the library may refer to the present
+        one.
+        """
         path, record = self._records[address]
         if not objects.attributes_of(new).keys() >= {*self._attribute_names[address]}:
             self._done.discard(path)
@@ -133,7 +145,10 @@ class Restoration:
         return new
 
     def _restore_parts(self, address: Address, holder: Any, *, has_entries: bool) -> None:
-        """Restore the parts of a holder that lead to records; its entries only with `has_entries`."""
+        """Restore and set the attributes of `holder`, the object at `address`, that have records or lead to some.
+
+        With `has_entries`, its entries are set, too; otherwise the container's own record has set them.
+        """
         for step in self._steps[address]:
             if type(step) is not str and not has_entries:
                 path, record = self._records.get((*address, step), ("", None))
@@ -190,7 +205,10 @@ class Restoration:
         return not _is_view(present)
 
     def _object(self, details: list[Any], record: Record, present: Any) -> Any:
-        """Return the object that gets the recorded attributes: the present one, a shallow copy of it, or a new one."""
+        """Return the object that gets the recorded attributes: the present one, a shallow copy of it, or a new one.
+
+        `details` are the module and the name of its class.
+        """
         if isinstance(present, type) and record.is_lasting:
             return present
         if [*name_of_class(type(present))] != details:
@@ -250,6 +268,8 @@ class Restoration:
 
 
 def _has_same_parts(new: Any, present: Any) -> bool:
+    """Return whether two objects have the same class, and attributes that are equal values or the same objects."""
+
     def parts_of(thing: Any) -> dict[str, Any]:
         parts = objects.attributes_of(thing).items()
         return {name: text_of(part) if states.is_immutable(part) else id(part) for name, part in parts}
@@ -292,6 +312,10 @@ def _tensor(details: list[Any], data: bytes, present: Any, device: torch.device)
 
 
 def _generator(details: list[Any], data: bytes, present: Any, device: torch.device) -> Any:
+    """Return a random generator with the recorded state: the `present` one, or a new one if that is None.
+
+    `details` are its class's module and name, and what `data` lacks of the state.
+    """
     module, name, option = details
     kind = _class(module, name, present)
     if issubclass(kind, random.Random):
@@ -313,6 +337,7 @@ def _generator(details: list[Any], data: bytes, present: Any, device: torch.devi
 
 
 def _set(details: list[Any], entries: list[str], present: Any, *, is_reused: bool) -> Any:
+    """Return a set with the recorded members, filling the `present` one if `is_reused`; `details` name its class."""
     kind = _class(details[0], details[1], present)
     members = [*map(value_of, entries)]
     if issubclass(kind, frozenset):
@@ -323,16 +348,19 @@ def _set(details: list[Any], entries: list[str], present: Any, *, is_reused: boo
 
 
 def _address(steps: list[Any]) -> Address:
+    """Turn an address that was parsed from JSON into a hashable one; a dict's key becomes a tuple with its text."""
     return tuple((json.dumps(step[0]),) if type(step) is list else step for step in steps)
 
 
 def _key(holder: Any, step: Any) -> Any:
+    """Return the key or index in a container for one step of an address, which is a key's text or a position."""
     if type(step) is tuple:
         return value_of(step[0])
     return [*dict.keys(holder)][step] if issubclass(type(holder), dict) else step
 
 
 def _entry(entries: Any, key: Any) -> Any:
+    """Return a container's entry at a key or index, without running code of its class; MISSING if there is none."""
     base: Any = base_of(type(entries))
     if base is dict:
         return dict.get(entries, key, MISSING)
@@ -341,6 +369,7 @@ def _entry(entries: Any, key: Any) -> Any:
 
 
 def _part(holder: Any, step: Any) -> Any:
+    """Return the attribute or entry of `holder` that one step of an address names; MISSING if there is none."""
     if holder is MISSING:
         return MISSING
     if type(step) is str:
@@ -352,6 +381,7 @@ def _part(holder: Any, step: Any) -> Any:
 
 
 def _set_part(holder: Any, step: Any, value: Any) -> None:
+    """Set the attribute or entry of `holder` that one step of an address names, without running its class's code."""
     if type(step) is str:
         objects.set_attribute(holder, step, value)
     else:
@@ -406,6 +436,10 @@ def _new_object(kind: Any) -> Any:
 
 
 def _new_container(kind: Any, option: Any, present: Any) -> Any:
+    """Make an empty container of a class; `option` is a deque's `maxlen`, or the name of a defaultdict's factory.
+
+    The factory of the `present` container is reused if it has that name.
+    """
     container = _new_object(kind)
     if isinstance(container, deque):
         deque.__init__(container, (), option)

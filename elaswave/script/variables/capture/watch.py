@@ -128,7 +128,7 @@ class Watch:
         return [node.path for node in nodes if _outermost([node], lambda part: part.is_compared_in_part)]
 
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
-        """Adopt another process's records that fit this tree, and return their paths.
+        """Tie the records that this process has got from another one to its own nodes; return the paths that fit.
 
         Such a record is then removed when its node or value here is dropped.
         """
@@ -187,7 +187,7 @@ class Watch:
                 part.holder.costly[part.step] = scan.number
 
     def _release(self, alias: Alias, scan: Scan) -> None:
-        """Give a node to an object that has lost its first path."""
+        """Queue a node of its own for the object of an `alias`, a further path to it, as its first path is gone."""
         holder = alias.parent
         if holder is None:
             return
@@ -241,7 +241,7 @@ class Watch:
             node.begin(thing, scan)
 
     def _stop_copying(self, node: Node, born: int, scan: Scan, *, is_named: bool) -> None:
-        """Replace the node of a library's object that turns out not to be plain, as when it opens its file late.
+        """Stop copying a library's object that turns out to hold a resource or state in C, as a file opened late.
 
         With `is_named` it becomes `Uncopied`, whose changes are named; otherwise its changes are ignored.
         """
@@ -255,7 +255,10 @@ class Watch:
         successor.begin(thing, scan)
 
     def is_kept(self, thing: Any) -> bool:
-        """Return whether an object is kept, or is a view of a kept tensor that a scan has met."""
+        """Return whether an object needs no watching, as new workers get it with the training state.
+
+        That includes a view of a kept tensor that a scan has met.
+        """
         if type(thing) not in (torch.Tensor, nn.Parameter) or not (address := _address_of_memory(thing)):
             return id(thing) in self.kept
         if id(thing) in self.kept:
@@ -305,6 +308,7 @@ def _is_made_by_library(node: Node) -> bool:
 
 @cache
 def is_of_library(kind: type) -> bool:
+    """Return whether a type is a library's class with its state in attributes, and no namespace that scripts fill."""
     return role_of(kind) is Role.OBJECT and not issubclass(kind, NAMESPACES)
 
 
@@ -320,6 +324,7 @@ def _address_of_memory(tensor: torch.Tensor) -> int:
 
 
 def _costs_too_much(part: NewPart, scan: Scan) -> bool:
+    """Return whether to skip a new object to keep the scan fast: it has too many entries, or was costly lately."""
     base: Any = base_of(type(part.thing))
     length = base.__len__(part.thing) if base else 0
     return scan.work.amount + length > ENTRIES_MAX or (length > 0 and part.holder.was_costly(part.step, scan))
@@ -339,6 +344,7 @@ def node_type_of(thing: Any) -> type[Node] | None:
 
 @cache
 def _node_type_for(kind: type) -> type[Node] | None:
+    """Return the class of node that watches objects of a type, by the type alone; None if they aren't watched."""
     if issubclass(kind, objects.ARRAYS):
         return Array if kind in (torch.Tensor, nn.Parameter, np.ndarray) else None
     if issubclass(kind, rng.GENERATOR_TYPES):
