@@ -72,6 +72,17 @@ def test_a_reader_gets_each_line_once_from_any_excerpts(seed, monkeypatch):
     assert position == len(lines)
 
 
+def test_no_call_that_holds_the_interpreter_lock_encodes_more_than_one_event(monkeypatch):
+    """The heartbeats' thread runs between the calls, however many large results a step has."""
+    encoded, encode = [], journal._ENCODER.encode
+    monkeypatch.setattr(journal._ENCODER, "encode", lambda value: encoded.append(value) or encode(value))
+    events, writer = [["result", "ä" * 100], ["commit", 1]], Journal()
+    writer.write(events)
+    reader = Journal()
+    reader.extend(0, writer.excerpt(0, 1))
+    assert (encoded, read_all(reader, skips=False)) == (events, [events])
+
+
 def test_skipped_lines_are_not_unpacked_and_go_first_when_the_journal_is_full(monkeypatch):
     monkeypatch.setattr(journal, "BLOCK_BYTES", 1 << 10)
     monkeypatch.setattr(journal, "SKIPPED_BYTES_MAX", 1 << 14)
