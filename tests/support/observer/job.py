@@ -1,4 +1,8 @@
-"""Runs an observer under torchrun and under ElasWave, and returns the groups of their differences."""
+"""Runs an observer under torchrun and under ElasWave, and returns the groups of their differences.
+
+The observers, `of_*.py`, are unedited scripts that record all that they can see; `watch.py` and `calls.py` are their
+common parts. `compare.py` groups the differences of two runs, and `known.toml` lists the groups that may occur.
+"""
 
 import json
 import shutil
