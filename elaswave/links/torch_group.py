@@ -35,6 +35,7 @@ WATCHDOG_TIMEOUT = timedelta(days=1)
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
+NCCL_BLOCK_TOTAL = 1 << 24  # the least for all members together with NCCL, which starts a thread for each operation
 FORMING_MAX = 4
 """Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_TIMEOUT_S`."""
 GROUP_SETTINGS = {
@@ -289,7 +290,7 @@ class TorchGroup(NoMemoryAccess):
             self._run(partial(self._live_backend._reduce_scatter_base, out, x))
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK_ELEMENTS):
+        for cuts in blocks(spans or equal_spans(x.numel(), self.size), self.block_elements):
             width = max(map(count, cuts))
             local_size = count(cuts[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
@@ -300,6 +301,11 @@ class TorchGroup(NoMemoryAccess):
                 self.finish()
             out[offset : offset + local_size].copy_(part)
             offset += local_size
+
+    @property
+    def block_elements(self) -> int:
+        """The most elements of each member in one operation, if they must be copied; it is equal on all members."""
+        return BLOCK_ELEMENTS if self.device == CPU else max(BLOCK_ELEMENTS, NCCL_BLOCK_TOTAL // self.size)
 
     def _needs_no_blocks(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
         """Return whether NCCL takes both tensors as they are, without copies in blocks.
@@ -329,7 +335,7 @@ class TorchGroup(NoMemoryAccess):
             self._run(partial(self._live_backend._allgather_base, out, x))
             return
         offset = 0
-        for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK_ELEMENTS):
+        for cuts in blocks(spans or equal_spans(out.numel(), self.size), self.block_elements):
             width = max(map(count, cuts))
             local_size = count(cuts[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
