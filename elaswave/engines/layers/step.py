@@ -14,7 +14,7 @@ import torch
 from elaswave.base.device import CPU, copy_to_device, finish_reads, retain_freed_memory
 from elaswave.base.ranges import count as num_elements
 from elaswave.config import Collectives
-from elaswave.core.carrier import Via
+from elaswave.core.carrier import Carrying, Via
 from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
 from elaswave.engines.layers import rescaling
@@ -36,6 +36,7 @@ from elaswave.engines.layers.vote import (
 from elaswave.links.device_group import block_elements
 from elaswave.links.reports import digest_sums, digests_by_rank, exchange, sparse_rows
 from elaswave.links.spans import Spans, blocks, spread
+from elaswave.links.torch_group import TorchGroup
 from elaswave.run import event_fields
 from elaswave.run.event_fields import Commit, CommitFields
 from elaswave.run.events import StepPart
@@ -267,14 +268,15 @@ def _reduce_shard(
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, group in buckets:
-        block_size = BLOCK if engine.stage.device == CPU else block_elements(group.size)
+        backend = via(group)
+        block_size = BLOCK if engine.stage.device == CPU else _block_on_device(backend)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         addends = gradients.sums[key].source
         if audit is not None:
             _audit_parts(audit, addends, shards.layout.spans(number), engine.plan.buckets[number].members)
-        with via(group).reducing(addends, all_blocks) as reduce_next:
+        with backend.reducing(addends, all_blocks) as reduce_next:
             for ranges, block in zip(own_blocks, all_blocks, strict=True):
                 if is_float:
                     sums = select_ranges(shard, ranges)
@@ -290,6 +292,11 @@ def _reduce_shard(
                 else:
                     to_float(sums, ranges, shard, shard_scales or [(0, len(shard), 0)])
     return shard
+
+
+def _block_on_device(backend: Carrying) -> int:
+    """Return how many elements of each member are reduced at once: few if they pass through the host's buffers."""
+    return backend.block_elements if isinstance(backend, TorchGroup) else block_elements(backend.size)
 
 
 def _audit_parts(audit: SumAudit, addends: torch.Tensor, spans: Spans, receivers: Sequence[int]) -> None:
