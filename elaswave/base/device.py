@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 
@@ -400,25 +401,68 @@ PendingRead = tuple[torch.Tensor, Callable[[torch.Tensor], object]]
 """A tensor that may be on a device, and the function that takes its copy on the host."""
 
 
+PINNED_PIECE_BYTES = 256 << 20  # by others' measurements, the driver pins so many touched bytes in about 30 ms
+
+
 class _RegisteredMapping(mmap.mmap):
-    """A mapping registered with CUDA, which devices can access by DMA as long as it exists."""
+    """A mapping registered with CUDA, which devices can access by DMA as long as it exists.
+
+    While the driver pins, other threads' calls of CUDA may wait with Python's lock, which stops the heartbeats.
+    """
 
     def __init__(self, *_: object, **__: object) -> None:
-        """Pin the new mapping by registering it with CUDA. If that fails, warn once and leave it unpinned."""
-        with contextlib.suppress(OSError, AttributeError):  # before registration, which locks the pages
+        """Pin the new mapping by registering it with CUDA. If that fails, warn once and leave the rest unpinned."""
+        self._registered = list[int]()
+        with contextlib.suppress(OSError, AttributeError):  # before there are pages
             self.madvise(mmap.MADV_HUGEPAGE)
-        address = ctypes.addressof(ctypes.c_char.from_buffer(self))
-        driver = _driver()
-        self._address = address if int(driver.cudaHostRegister(address, len(self), 0)) == 0 else 0
-        if not self._address:  # the next kernel raises CUDA's last error, whoever has caused it
-            with contextlib.suppress(RuntimeError):
-                torch.zeros(1, device="cuda")
-            _warn_of_unpinned_memory()
+        memory = torch.frombuffer(self, dtype=torch.uint8)
+        for piece in memory.split_with_sizes(self._piece_sizes(memory)):
+            touch_pages(piece)  # otherwise the driver allocates them, and takes ten times as long
+            if int(_driver().cudaHostRegister(piece.data_ptr(), len(piece), 0)):
+                with contextlib.suppress(RuntimeError):
+                    torch.zeros(1, device="cuda")  # the next kernel raises CUDA's last error, whoever has caused it
+                _warn_of_unpinned_memory()
+                return
+            self._registered.append(piece.data_ptr())
+
+    def _piece_sizes(self, memory: torch.Tensor) -> list[int]:
+        return [len(memory)]
 
     def __del__(self) -> None:
-        if self._address:
-            with contextlib.suppress(Exception):  # at the end of the process the driver may have been unloaded
-                _driver().cudaHostUnregister(self._address)
+        with contextlib.suppress(Exception):  # at the end of the process the driver may have been unloaded
+            for address in self._registered:
+                _driver().cudaHostUnregister(address)
+
+
+class _RegisteredInPieces(_RegisteredMapping):
+    """A mapping that is registered piece by piece: shared memory mostly has small pages, which take longer to pin."""
+
+    def _piece_sizes(self, memory: torch.Tensor) -> list[int]:
+        return _sizes_in_pieces(memory)
+
+
+def _sizes_in_pieces(memory: torch.Tensor) -> list[int]:
+    """Return how many elements of a contiguous tensor lie between successive multiples of `PINNED_PIECE_BYTES`."""
+    first = PINNED_PIECE_BYTES - memory.data_ptr() % PINNED_PIECE_BYTES
+    bounds = 0, *range(first, memory.nbytes, PINNED_PIECE_BYTES), memory.nbytes
+    return [(stop - start) // memory.itemsize for start, stop in pairwise(bounds)]
+
+
+def copy_in_pieces(target: torch.Tensor, source: torch.Tensor, *, non_blocking: bool = False) -> torch.Tensor:
+    """Copy between tensors of one shape, of which one may be contiguous memory from `mapping_for`; return `target`.
+
+    CUDA refuses a copy that spans two registrations.
+    """
+    on_host = target if target.is_cpu else source
+    if target.is_cpu == source.is_cpu or on_host.data_ptr() % PINNED_PIECE_BYTES + on_host.nbytes <= PINNED_PIECE_BYTES:
+        return target.copy_(source, non_blocking=non_blocking)
+    if not target.is_contiguous():
+        return target.copy_(copy_in_pieces(target.new_empty(target.shape), source))
+    sizes = _sizes_in_pieces(on_host)
+    pairs = zip(target.view(-1).split_with_sizes(sizes), source.reshape(-1).split_with_sizes(sizes), strict=True)
+    for of_target, of_source in pairs:
+        of_target.copy_(of_source, non_blocking=non_blocking)
+    return target
 
 
 def _driver() -> Any:
@@ -431,8 +475,8 @@ def _warn_of_unpinned_memory() -> None:
 
 
 def mapping_for(device: torch.device) -> type[mmap.mmap]:
-    """Return the class of memory mapping that a device copies to fastest."""
-    return _RegisteredMapping if device.type == "cuda" else mmap.mmap
+    """Return the class of memory mapping that a device copies to fastest; all such copies need `copy_in_pieces`."""
+    return _RegisteredInPieces if device.type == "cuda" else mmap.mmap
 
 
 def pinned(num_elements: int, dtype: torch.dtype, spare: int = 0, *, device: torch.device) -> torch.Tensor:
@@ -470,6 +514,18 @@ def record_event(device: torch.device) -> torch.Event:
     event = torch.Event(device)
     event.record()
     return event
+
+
+def untracked(tensor: torch.Tensor) -> torch.Tensor:
+    """Return an alias of a tensor for which `record_stream` does nothing, as CUDA's allocator doesn't know its storage.
+
+    NCCL's sends and receives call that, so their memory can't be reused until the device has caught up with the host.
+    That is needless if the present stream waits for them: they then use a tensor as a kernel of this stream does.
+    """
+    if not (tensor.is_cuda and tensor.numel()):
+        return tensor
+    storage: Any = tensor.untyped_storage()[:]  # a slice keeps the whole alive
+    return tensor.new_empty(0).set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
 
 
 EVENT_POLL_S = 2e-4  # interval at which a thread looks whether a device has finished

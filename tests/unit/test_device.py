@@ -1,5 +1,7 @@
 """Which device a worker gets, which kernels it may use there, and what threads and failures leave behind."""
 
+import ctypes
+import mmap
 import os
 import select
 import subprocess
@@ -222,6 +224,28 @@ def test_memory_that_cuda_is_told_of_is_taken_back_when_it_is_freed(monkeypatch:
     assert known
     del part
     assert not known
+
+
+def test_shared_memory_is_pinned_in_pieces_that_have_their_pages(monkeypatch: pytest.MonkeyPatch):
+    piece_bytes = 4 * mmap.PAGESIZE
+    sizes = dict[int, int]()
+
+    class Driver:
+        def cudaHostRegister(self, address: int, size: int, flags: int) -> int:
+            resident = ctypes.create_string_buffer(size // mmap.PAGESIZE)
+            assert ctypes.CDLL(None).mincore(ctypes.c_void_p(address), ctypes.c_size_t(size), resident) == 0
+            assert all(page & 1 for page in resident.raw)
+            sizes[address] = size
+            return 0
+
+        cudaHostUnregister = sizes.pop
+
+    monkeypatch.setattr(torch.cuda, "cudart", Driver)
+    monkeypatch.setattr(device, "PINNED_PIECE_BYTES", piece_bytes)
+    memory = device.mapping_for(torch.device("cuda", 0))(-1, 3 * piece_bytes)
+    assert (max(sizes.values()), sum(sizes.values())) == (piece_bytes, len(memory))
+    del memory
+    assert not sizes
 
 
 def test_memory_that_cuda_does_not_register_leaves_no_error_for_later_kernels(monkeypatch: pytest.MonkeyPatch):

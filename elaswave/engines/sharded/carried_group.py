@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from elaswave.base.device import untracked
 from elaswave.core.carrier import Carrying, Via
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages
@@ -109,8 +110,8 @@ class CarriedGroup:
 
     def _own_parts(self, x: torch.Tensor) -> Sequence[torch.Tensor]:
         """Exchange equal parts of a flat tensor among all ranks, and return this worker's part from each rank."""
-        outgoing = x.view(self.size, len(x) // self.size)
-        incoming = torch.empty_like(outgoing).unbind()
+        outgoing = untracked(x).view(self.size, len(x) // self.size)
+        incoming = untracked(torch.empty_like(outgoing)).unbind()
         incoming[self.rank].copy_(outgoing[self.rank])
         peers = self._group.peer_ranks
         self.shift([(peer, outgoing[peer]) for peer in peers], [(peer, incoming[peer]) for peer in peers])

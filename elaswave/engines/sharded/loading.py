@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.device import copy_in_pieces
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.shards import ShardRows, split_state
@@ -43,12 +44,12 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
     kinds = kinds_of(kept.units)
 
     def new_tensor(number: int, leaf: ShardedLeaf) -> torch.Tensor:
-        return cut_as(rows[number].to(device, copy=True), leaf, kinds)
+        return cut_as(rows.copy_on(device, number), leaf, kinds)
 
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _marked_weights(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
-            weights[number] = with_rows(own_rows(weight).copy_(rows[number]), weight)
+            weights[number] = with_rows(copy_in_pieces(own_rows(weight), rows[number]), weight)
     return states.replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )

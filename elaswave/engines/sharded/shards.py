@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Self
 import torch
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.device import CPU, Read, fetch_all, scratch
+from elaswave.base.device import CPU, Read, copy_in_pieces, fetch_all, scratch
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
 from elaswave.engines.sharded.grid import Degrees, Grid
@@ -195,6 +195,11 @@ class ShardRows:
     def copy_of(self, number: int) -> torch.Tensor:
         return self._typed(number, self.pieces[number].clone())
 
+    def copy_on(self, device: torch.device, number: int) -> torch.Tensor:
+        """Return a copy of a tensor's local shard on a device; the flat shard may be a snapshot's pinned memory."""
+        rows = self[number]
+        return copy_in_pieces(torch.empty_like(rows, device=device), rows)
+
     def _typed(self, number: int, piece: torch.Tensor) -> torch.Tensor:
         return piece.view(self._leaves[number].dtype).view(self._shapes[number])
 
@@ -215,7 +220,7 @@ def with_shard(
     device = first_unit.fsdp_params[0].sharded_param.device
     kinds = kinds_of(units)
     rows = ShardRows(shard, leaves, grid, rank)
-    return states.replace_marks(unsharded, lambda number, leaf: cut_as(rows[number].to(device, copy=True), leaf, kinds))
+    return states.replace_marks(unsharded, lambda number, leaf: cut_as(rows.copy_on(device, number), leaf, kinds))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import CPU, PendingRead, Read, scratch
+from elaswave.base.device import CPU, PendingRead, Read, scratch, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
@@ -108,8 +108,8 @@ def _exchange_rows(
         rows = rows.float()
     received = rows.new_empty(rows.shape)
     weights = rows.new_full((workers.size,), 1.0 if weight is None else weight, dtype=torch.float32)
-    outgoing = [rows.new_zeros(rows.shape[1])] * workers.size if weight is None else rows.unbind()
-    incoming = received.unbind()
+    outgoing = untracked(rows.new_zeros(rows.shape[1]).expand_as(rows) if weight is None else rows).unbind()
+    incoming = untracked(received).unbind()
     by_rank = weights.split(1)
     incoming[workers.rank].copy_(outgoing[workers.rank])
     peers = [rank for rank in range(workers.size) if rank != workers.rank]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.device import PendingRead, scratch
+from elaswave.base.device import PendingRead, copy_in_pieces, scratch
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard, words_of
 from elaswave.state.numerics.digests import Digests
@@ -146,7 +146,7 @@ class Transit:
         """Queue the copy of a stage to the host, and its digest if the transit is checked."""
         if not slices:
             return
-        target.copy_(stage, non_blocking=True)
+        copy_in_pieces(target, stage, non_blocking=True)
         if self._digests is not None:
             ranges = [(part.position, part.position + part.stop - part.start) for part in slices]
             self._digests.add("", ranges, {"": stage.view(self._word)})
@@ -160,7 +160,7 @@ class Transit:
         self._engine.shift(self._device, sends, [*receives.items()])
         sent = torch.accelerator.current_stream().record_event()
         for owner, target in targets.items():
-            target.copy_(receives[owner], non_blocking=True)
+            copy_in_pieces(target, receives[owner], non_blocking=True)
         return sent
 
     def join(self) -> None:

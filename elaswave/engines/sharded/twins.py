@@ -68,7 +68,7 @@ class Twins:
             if -1 in its_numbers.values():
                 continue  # the script has replaced a tensor
             for owner, copy in copies.items():
-                rows = {name: copy[number].to(parameter.device, copy=True) for name, number in its_numbers.items()}
+                rows = {name: copy.copy_on(parameter.device, number) for name, number in its_numbers.items()}
                 twin = nn.Parameter(rows.pop(WEIGHTS), requires_grad=parameter.requires_grad)
                 twin.grad = gradients[owner][index]
                 group_of[id(parameter)]["params"].append(twin)
