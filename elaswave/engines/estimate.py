@@ -278,7 +278,7 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     failure = failure_of(job, step_s, nccl) if job.copies and job.workers > 1 else None
     of_weights = job.batches * sum(_received(part, _sent_width(job, part, nccl) + 4) for part in _parts(job))
     return Cost(
-        device_bytes=memory.device_bytes(model, job.shards, job.numerics),
+        device_bytes=_device_bytes(job, job.shards, nccl=nccl),
         host_bytes=_host_bytes(job, job.shards),
         received_bytes=of_weights + sum(_activation_bytes(job)) + copied_bytes,
         step_s=step_s,
@@ -287,6 +287,11 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
         failure=failure,
         loss_s=failure.total_s if failure else None,
     )
+
+
+def _device_bytes(job: JobSize, shards: int, *, nccl: bool) -> float:
+    of_nccl = memory.connection_bytes(shards, job.partners, job.per_node, job.numerics) if nccl else 0
+    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) + of_nccl
 
 
 def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
@@ -360,8 +365,7 @@ def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
 
 def survivors_fit(job: JobSize) -> bool:
     """Return whether a sharded job still fits its devices with one worker, or one model-parallel group, less."""
-    shards = after_loss(job).shards
-    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) < job.device_memory
+    return _device_bytes(job, after_loss(job).shards, nccl=True) < job.device_memory
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

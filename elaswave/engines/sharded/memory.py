@@ -10,6 +10,8 @@ from elaswave.config import Numerics
 VERSIONS = 2  # of each snapshot: the committed one, and the next
 SPARE_FROM = 8  # with so many shards, buffers have room for those of one worker less, and stay pinned in a recovery
 BLOCK_WIDTH = 10  # bytes for each element of a block in FSDP2's backward pass: its weights, the next ones, gradients
+PEER_BYTES = 32 * (12 << 20)
+"""An estimate from NCCL's source of its buffers for sends to and from one GPU of the node: 32 channels over NVLink."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +43,15 @@ def sum_width(numerics: Numerics) -> int:
     return 8 if numerics is Numerics.EXACT else 4
 
 
+def connection_bytes(shards: int, partners: int, per_node: int, numerics: Numerics) -> int:
+    """Estimate the device memory that NCCL takes for direct sends within a node, which plain FSDP2 doesn't make.
+
+    They go to the `partners` of a model-parallel group, and among the shards if their receiver rounds; see `sums`.
+    """
+    does_receiver_round = numerics is not Numerics.FAST and shards * partners <= per_node
+    return PEER_BYTES * (min(partners, per_node) - 1 + does_receiver_round * (shards - 1))
+
+
 def resident_bytes(model: ModelSize, shards: int) -> float:
     """Return the bytes that stay on a device between two steps."""
     sharded_bytes = 0.0 if model.is_offloaded else model.state_bytes + model.frozen_bytes - model.viewed_bytes
@@ -48,7 +59,7 @@ def resident_bytes(model: ModelSize, shards: int) -> float:
 
 
 def device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:
-    """Return the expected peak of a device's memory.
+    """Return the expected peak of torch's memory on a device; `connection_bytes` come on top.
 
     At that peak, the largest block is rounded and reduced beside the sums of an earlier batch.
     """

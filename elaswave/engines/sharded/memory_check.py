@@ -1,6 +1,7 @@
 """Tells a sharded job before its first step that it won't fit. All workers judge the same gathered figures."""
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -11,15 +12,17 @@ from elaswave.base import device as devices
 from elaswave.base import limits
 from elaswave.base.log import worker_log
 from elaswave.base.topology import MACHINE_DIGITS
+from elaswave.config import Collectives
 from elaswave.core.carrier import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
 from elaswave.engines.sharded.master_weights import Master
-from elaswave.engines.sharded.memory import ModelSize
+from elaswave.engines.sharded.memory import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.engines.sharded.shards import copy_routes
 from elaswave.engines.sharded.torch_fsdp import leaf_of
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.links.torch_group import resolve
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -65,11 +68,28 @@ def check_devices(engine: "ShardedEngine") -> None:
     def judge(model: ModelSize) -> Verdict:
         numerics = engine.gradients.numerics
         return judge_devices(
-            model, _shards(engine), numerics, capacity, may_narrow=may_narrow, is_resumed=member.step > 0
+            model,
+            _shards(engine),
+            numerics,
+            capacity,
+            may_narrow=may_narrow,
+            is_resumed=member.step > 0,
+            nccl_bytes=_nccl_bytes(engine, first_unit.device),
         )
 
     if capacity:
         _carry_out(engine, judge)
+
+
+def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
+    """Estimate the memory of NCCL's connections on a device of the largest node; 0 if the job doesn't use NCCL."""
+    if resolve(engine.member.config.elasticity.collectives, device) is not Collectives.NCCL:
+        return 0
+    shards = _shards(engine)
+    partners = engine.script_grid.partners
+    sizes = Counter(engine.rows.snapshots.nodes()).values()
+    per_node = max(sizes) if len(sizes) > 1 else shards * partners
+    return connection_bytes(shards, partners, per_node, engine.gradients.numerics)
 
 
 def _shards(engine: "ShardedEngine") -> int:

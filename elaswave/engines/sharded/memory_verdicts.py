@@ -37,7 +37,14 @@ class Verdict(NamedTuple):
 
 
 def judge_devices(
-    model: ModelSize, shards: int, numerics: Numerics, capacity: int, *, may_narrow: bool, is_resumed: bool
+    model: ModelSize,
+    shards: int,
+    numerics: Numerics,
+    capacity: int,
+    *,
+    may_narrow: bool,
+    is_resumed: bool,
+    nccl_bytes: int = 0,
 ) -> Verdict:
     """Return the verdict on whether a step fits in device memory, with a remedy if it may not.
 
@@ -45,15 +52,16 @@ def judge_devices(
         capacity: the bytes of the smallest device.
         may_narrow: the job may take compact sums in place of exact ones.
         is_resumed: the run resumes from a checkpoint, and so keeps its numerics.
+        nccl_bytes: the estimated `connection_bytes`, which are no part of the lower bound.
     """
-    needed = device_bytes(model, shards, numerics)
+    needed = device_bytes(model, shards, numerics) + nccl_bytes
     if needed <= capacity:
         return Verdict(Outcome.FITS)
     problem = f"needs about {_size(needed)} on each device before any activation, and one has {_size(capacity)}"
     is_hopeless = least_device_bytes(model, shards, numerics) > capacity
-    remedy = _more_shards(model, numerics, capacity)
+    remedy = _more_shards(model, numerics, capacity - nccl_bytes)
     if numerics is Numerics.EXACT and not is_resumed:
-        with_compact = device_bytes(model, shards, Numerics.COMPACT)
+        with_compact = device_bytes(model, shards, Numerics.COMPACT) + nccl_bytes
         compact = f"--training.numerics=compact, which is reproducible, too, and needs about {_size(with_compact)}"
         if may_narrow and least_device_bytes(model, shards, Numerics.COMPACT) <= capacity:
             return Verdict(Outcome.NARROWED, problem, f"so this run takes {compact}")

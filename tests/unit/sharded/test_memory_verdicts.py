@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from elaswave.config import Numerics
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.memory import ModelSize
+from elaswave.engines.sharded.memory import PEER_BYTES, ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, judge_devices, judge_hosts
 from elaswave.engines.sharded.shards import copy_routes
 
@@ -78,3 +78,16 @@ def test_hosts(nodes, machines, container_gb, said):
     verdict = judge_hosts(MODEL, grid.shards, hosts, 2, lambda copies: copy_routes(tuple(nodes), copies, grid))
     assert verdict.outcome is (Outcome.REFUSED if said else Outcome.FITS)
     assert said in verdict.text
+
+
+@pytest.mark.parametrize(
+    ("shards", "partners", "numerics", "peers"),
+    [(8, 1, "exact", 7), (8, 1, "fast", 0), (16, 1, "exact", 0), (4, 2, "compact", 4), (4, 16, "fast", 7)],
+)
+def test_nccl_takes_memory_for_each_peer_of_direct_sends_in_a_node(shards, partners, numerics, peers):
+    assert connection_bytes(shards, partners, 8, Numerics(numerics)) == peers * PEER_BYTES
+
+
+def test_the_memory_of_nccl_is_warned_of_but_refuses_no_job():
+    verdict = judge_devices(MODEL, 8, Numerics.EXACT, 23 * GB, may_narrow=False, is_resumed=False, nccl_bytes=4 * GB)
+    assert (on_devices(23 * GB).outcome, verdict.outcome) == (Outcome.FITS, Outcome.DOUBTFUL)
