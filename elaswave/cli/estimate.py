@@ -140,7 +140,8 @@ def _about_determinism(cost: Cost) -> str:
         return ""
     return (
         f"Deterministic attention adds {duration(cost.determinism_s)} to each step of ElasWave; next to nothing with "
-        "FlashAttention-3, and nothing with --training.numerics=fast. "
+        "FlashAttention-3, and nothing with --training.numerics=fast. Padded or packed batches pay more, also with "
+        "FlashAttention-3. "
     )
 
 

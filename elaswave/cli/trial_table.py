@@ -13,6 +13,7 @@ from elaswave.launch.restarts.agent.round_runner import AGAIN
 from elaswave.launch.worker.trial_course import STEPS, Kill, Milestone, Reached
 from elaswave.run.monitor.comparison import compare
 from elaswave.run.monitor.recoveries import recoveries
+from elaswave.state.numerics.attention_price import SUBJECT
 
 KILLED_STEP = 4
 FALLBACK_SIGNS = (AGAIN, "not elastic", " processes: ")  # in the lines with which a job says why it isn't elastic
@@ -76,6 +77,12 @@ def cost_rows(stock: Training | None, ours: Training, fast: Training | None) -> 
     yield Row("time of a step", duration(stock.step_s), duration(ours.step_s), f"{ours.step_s / stock.step_s:.2f} x")
     yield from fast_rows
     yield Row(memory, size(stock.peak_bytes), size(ours.peak_bytes), f"{ours.peak_bytes / stock.peak_bytes:.2f} x")
+
+
+def attention_rows(output: str) -> Iterator[Row]:
+    """Yield a row with the price of deterministic attention, if the job with this output has told one."""
+    if told := re.search(rf"elaswave: {SUBJECT} (.*)", output):
+        yield Row(SUBJECT, "", "", told[1])
 
 
 def step_to_kill(committed: Sequence[int]) -> int:

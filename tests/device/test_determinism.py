@@ -16,7 +16,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.job import loop_of
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.state.numerics import threads
-from elaswave.state.numerics.attention_price import CallCounter
+from elaswave.state.numerics.attention_price import CallCounter, describe_price
 from elaswave.state.numerics.exemptions import exemptions
 
 DEVICE = torch.device("pretend", 0)
@@ -107,6 +107,21 @@ def test_a_stored_run_keeps_its_attention(stored, release, kernels, tmp_path: Pa
     assert torch.equal(train(), weights) == bool(release)
 
 
+def test_flash_attention_4_is_the_second_choice_on_hopper_and_a_run_keeps_it(kernels, tmp_path: Path):
+    kernels.packages = ["flash_attn_4"]
+    weights = train(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2")
+    assert kernels.calls[-1] == "FA4"
+    kernels.fault = "noisy"
+    train()
+    assert kernels.calls[-1] == "FA2"
+    kernels.fault = ""
+    kernels.packages.append("flash_attn_3")
+    assert torch.equal(train(f"--checkpoint.resume={tmp_path / 'step-00000002'}"), weights)
+    assert kernels.calls[-1] == "FA4"
+    train()
+    assert kernels.calls[-1] == "FA3"
+
+
 def test_a_run_that_has_lost_its_attention_is_told(kernels, tmp_path: Path, capfd):
     train(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=2", steps=2)
     kernels.release = None
@@ -159,7 +174,35 @@ def test_the_price_of_the_package_flash_attn_is_that_of_its_argument(kernels, mo
         for length in (1, 2, 3, 4, 4):
             torch.ops.flash_attn.backward(torch.ones(length, device=DEVICE), torch.arange(2).to(DEVICE), True)
         counter.stop()
-        assert counter.extra_seconds() == pytest.approx(14)
+        assert counter.price() == pytest.approx((14, 0, 0))
+
+
+def test_masked_attention_is_priced_with_its_mask_and_no_package_is_advised(kernels, monkeypatch):
+    def forward(query, *_, **__):
+        return query.clone(), *(query.new_zeros(1) for _ in range(3))
+
+    def backward(gradient, query, key, value, mask, *_, **__):
+        kernels.now_s += 5 if mask is not None and torch.are_deterministic_algorithms_enabled() else 1
+        return gradient.clone(), gradient.clone(), gradient.clone(), None
+
+    def efficient(query, key, value, attn_mask, **_):
+        return torch.ops.aten._scaled_dot_product_efficient_attention(query, key, value, attn_mask, True)[0]
+
+    monkeypatch.setattr(type(SYSTEM), "monotonic", lambda self: kernels.now_s)
+    monkeypatch.setattr(functional, "scaled_dot_product_attention", efficient)
+    kernels.library.impl("_scaled_dot_product_efficient_attention", forward, "PrivateUse1")
+    kernels.library.impl("_scaled_dot_product_efficient_attention_backward", backward, "PrivateUse1")
+    threads.pin_threads(1)
+    x = torch.ones(1, 2, 4, 8, device=DEVICE, requires_grad=True)
+    padding = torch.zeros(1, 1, 4, 4, device=DEVICE).expand(1, 2, 4, 4)
+    counter = CallCounter(DEVICE)
+    for mask in (padding, None, padding):
+        efficient(x, x, x, mask).sum().backward()
+    counter.stop()
+    line = describe_price(counter.price(), 16, "flash_attn_3")
+    assert "by 50% of a step" in line
+    assert "padded or packed batches, lose 8000 ms" in line
+    assert "install" not in line
 
 
 def test_fast_numerics_leave_the_attention_to_the_script(kernels):

@@ -1,10 +1,11 @@
-"""Gives the pretended accelerator torch's flash attention, and a FlashAttention 3 to activate, as a Hopper GPU has.
+"""Gives the pretended accelerator torch's flash attention, and FlashAttention 3 and 4 to activate, as a Hopper GPU has.
 
 Each kernel rounds in its own way, and notes its calls. They take their time from `Kernels.now_s`.
 """
 
 import os
 import warnings
+from functools import partial
 from types import SimpleNamespace
 
 import torch
@@ -20,21 +21,23 @@ FORWARD = "_scaled_dot_product_flash_attention"
 class Kernels:
     """Attributes:
     calls: the name of the kernel of each forward and backward pass.
-    fault: of FA3: `noisy`, `wrong`, `refuses` or `unloadable`.
+    fault: of FA3 and FA4: `noisy`, `wrong`, `refuses` or `unloadable`.
     """
 
-    SECONDS = {"cuDNN": 1.0, "FA2": 3.0, "FA3": 1.0}  # noqa: RUF012
-    ROUNDING = {"cuDNN": 1.0, "FA2": 1 + 2**-20, "FA3": 1 - 2**-20}  # noqa: RUF012
+    SECONDS = {"cuDNN": 1.0, "FA2": 3.0, "FA3": 1.0, "FA4": 1.0}  # noqa: RUF012
+    ROUNDING = {"cuDNN": 1.0, "FA2": 1 + 2**-20, "FA3": 1 - 2**-20, "FA4": 1 - 2**-18}  # noqa: RUF012
 
     def __init__(self, monkeypatch):
         self.calls = []
         self.fault = ""
         self.now_s = 0.0
         self.release = "3.0.0"
+        self.packages = ["flash_attn_3"]
         self.library = self._library("FA2")
-        monkeypatch.setitem(registry._registry._FLASH_ATTENTION_IMPLS, "FA3", self._register_fa3)
+        for name in ("FA3", "FA4"):
+            monkeypatch.setitem(registry._registry._FLASH_ATTENTION_IMPLS, name, partial(self._register, name))
         monkeypatch.setattr(torch.pretend, "get_device_capability", lambda device: (9, 0), raising=False)
-        monkeypatch.setattr(attention, "installed", lambda package: self.release)
+        monkeypatch.setattr(attention, "installed", lambda package: self.release if package in self.packages else None)
         monkeypatch.setattr(attention, "TRIAL_SHAPE", (1, 4, 8))
         monkeypatch.setattr(functional, "scaled_dot_product_attention", self._attend)
 
@@ -51,18 +54,18 @@ class Kernels:
         self.calls.append(name)
         self.now_s += self.SECONDS[name]
 
-    def _register_fa3(self):
+    def _register(self, name):
         if self.fault == "unloadable":
             raise ImportError("undefined symbol")
-        libraries = [self._library("FA3")]
+        libraries = [self._library(name)]
         return SimpleNamespace(remove=libraries.clear)
 
     def _library(self, name):
         """The results are not attention, which nobody here looks at."""
 
         def factor(dropout_p):
-            fault = self.fault if name == "FA3" else ""
-            if name == "FA3" and (dropout_p or fault == "refuses"):
+            fault = self.fault if name != "FA2" else ""
+            if name != "FA2" and (dropout_p or fault == "refuses"):
                 raise RuntimeError("FA3 SDPA forward unsupported")
             self._note(name)
             noise = int.from_bytes(os.urandom(2)) / 2**24 if fault == "noisy" else 0

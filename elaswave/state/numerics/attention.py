@@ -31,7 +31,7 @@ FAST_ATTENTION = Patch(
 )
 
 OWN_NAME = "elaswave"  # in torch's registry
-IMPLEMENTATIONS = {9: "FA3", 10: "FA4"}  # by the major compute capability of a GPU
+IMPLEMENTATIONS = {9: ("FA3", "FA4"), 10: ("FA4",)}  # by the major compute capability of a GPU; the preferred first
 PACKAGES = {"FA3": "flash_attn_3", "FA4": "flash_attn_4"}
 FORWARD = "aten::_scaled_dot_product_flash_attention"
 BACKWARD = f"{FORWARD}_backward"
@@ -41,33 +41,35 @@ TRIAL_ROUNDS = 8
 TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
 
 
-def _made_for(device: torch.device) -> str:
-    """Return the FlashAttention that torch has for this GPU, even if its package is missing; empty if none."""
+def _made_for(device: torch.device) -> list[str]:
+    """Return the FlashAttentions that torch has for this GPU, even if their packages are missing."""
     if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
-        return ""
+        return []
     capability_of = getattr(torch.get_device_module(device), "get_device_capability", None)
-    name = IMPLEMENTATIONS.get(capability_of(device)[0], "") if capability_of else ""
-    return name if name in registry.list_flash_attention_impls() else ""
+    names = IMPLEMENTATIONS.get(capability_of(device)[0], ()) if capability_of else ()
+    return [name for name in names if name in registry.list_flash_attention_impls()]
+
+
+def _all_installed_for(device: torch.device) -> list[str]:
+    return [name for name in _made_for(device) if installed(PACKAGES[name])]
 
 
 def installed_for(device: torch.device) -> str:
-    """Return the name of the implementation for this device; empty if torch, the GPU or the environment has none."""
-    name = _made_for(device)
-    return name if name and installed(PACKAGES[name]) else ""
+    """Return the implementation that a new run takes; empty if torch, the GPU or the environment has none."""
+    return next(iter(_all_installed_for(device)), "")
 
 
 def missing_package(device: torch.device) -> str:
-    """Return the package that would give this device an implementation; empty if it has one, or there is none."""
-    return "" if installed_for(device) else PACKAGES.get(_made_for(device), "")
+    """Name the packages that would give this device an implementation; empty if it has one, or there is none."""
+    return "" if installed_for(device) else " or ".join(PACKAGES[name] for name in _made_for(device))
 
 
 def releases_for(device: torch.device) -> dict[str, str]:
-    """Return the installed release of this device's implementation, by package.
+    """Return the installed releases of this device's implementations, by package.
 
-    It decides bits, so all workers need the same.
+    They decide bits, and a resumed run may take any of them, so all workers need the same.
     """
-    name = installed_for(device)
-    return {PACKAGES[name]: str(installed(PACKAGES[name]))} if name else {}
+    return {PACKAGES[name]: str(installed(PACKAGES[name])) for name in _all_installed_for(device)}
 
 
 def is_chosen_by_script() -> bool:
@@ -81,7 +83,7 @@ def _active_name() -> str | None:
 
 def activate(name: str, device: torch.device) -> str:
     """Activate the named implementation, and return why that is not possible; empty if it has worked."""
-    if name != installed_for(device):
+    if name not in _all_installed_for(device):
         return "is not installed for this device"
     FAST_ATTENTION.check()
     registry.register_flash_attention_impl(OWN_NAME, register_fn=partial(_Router, name, device.type))

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn import functional
@@ -16,6 +16,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.device import record_event
+from elaswave.state.numerics.flex_timer import FlexTimer
 from elaswave.state.numerics.overrides import (
     DETERMINISTIC,
     Arguments,
@@ -34,6 +35,21 @@ TIMED_LAYOUTS = 2  # of each operation; cuDNN plans for a second with each new o
 ROUNDS = 2
 CALLS_PER_ROUND = 2
 SHARE_MIN = 0.02  # of a step; less is noise
+MASK = "attn_bias"  # the argument
+SUBJECT = "deterministic attention"  # begins the message
+
+
+class Price(NamedTuple):
+    """The seconds that deterministic attention costs in a step.
+
+    Attributes:
+        unmasked_s, masked_s: by how much the calls without and with a mask are slower than the script's own kernel.
+        flex_s: the whole time of flex attention that isn't autotuned as the script asks, of which a part is lost.
+    """
+
+    unmasked_s: float = 0.0
+    masked_s: float = 0.0
+    flex_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +80,9 @@ class CallCounter:
     def __init__(self, device: torch.device, clock: Clock = SYSTEM) -> None:
         self._device = device
         self._clock = clock
-        self._calls = defaultdict[str, dict[str, _Calls]](dict)  # by operation, and by a text of the arguments
+        # by operation and whether it has a mask, and then by a text of the arguments
+        self._calls = defaultdict[tuple[str, bool], dict[str, _Calls]](dict)
+        self._flex = FlexTimer(device)
         self._thread = threading.local()
         self._overrides = Overrides(device.type)
         fused = operations_with_kernel(device.type, lambda name: name.removesuffix(BACKWARD) in FUSED)
@@ -74,6 +92,7 @@ class CallCounter:
 
     def stop(self) -> None:
         self._overrides.remove()
+        self._flex.stop()
 
     def _count(self, name: str, kernel: Kernel, arguments: Arguments) -> Any:
         """Run an attention kernel and count the call, unless it is nested in another or asks for no determinism."""
@@ -93,23 +112,23 @@ class CallCounter:
         floats = {key: tensor for key, tensor in tensors.items() if tensor.is_floating_point()}
         layouts = {key: _Layout(tuple(tensor.shape), tensor.stride(), tensor.dtype) for key, tensor in floats.items()}
         text = repr([layouts.get(key) if key in tensors else value for key, value in arguments.items()])
-        known = self._calls[name]
+        known = self._calls[name, MASK in tensors]
         if text not in known and len(known) < LAYOUTS_MAX:
             known[text] = _Calls(arguments={**arguments, **layouts}, backends=_allowed_backends())
         if (calls := known.get(text)) is not None:
             calls.count += 1
             calls.elements += sum(tensor.numel() for tensor in floats.values())
 
-    def extra_seconds(self) -> float:
+    def price(self) -> Price:
         """Estimate how much longer the counted calls took than with the script's own kernels. Call `stop` first."""
-        extra_s = 0.0
+        extra_s = {False: 0.0, True: 0.0}
         with torch.random.fork_rng([self._device], device_type=self._device.type), torch.enable_grad():
-            for name, known in self._calls.items():
+            for (name, has_mask), known in self._calls.items():
                 by_size = sorted(known.values(), key=lambda calls: calls.elements, reverse=True)
                 timed = by_size[:TIMED_LAYOUTS]
                 of_timed_s = sum(calls.count * self._extra_of_one(name, calls) for calls in timed)
-                extra_s += of_timed_s * _elements_of(by_size) / max(1, _elements_of(timed))
-        return extra_s
+                extra_s[has_mask] += of_timed_s * _elements_of(by_size) / max(1, _elements_of(timed))
+        return Price(unmasked_s=extra_s[False], masked_s=extra_s[True], flex_s=self._flex.seconds())
 
     def _extra_of_one(self, name: str, calls: _Calls) -> float:
         """Time one such call with made-up tensors, and return how many seconds more the deterministic kernel takes."""
@@ -171,7 +190,7 @@ def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
     """
     query, key, value = inputs = [arguments[part].detach().requires_grad_() for part in ("query", "key", "value")]
     options = {option: arguments[option] for option in ("dropout_p", "is_causal", "scale")}
-    options |= {"attn_mask": arguments.get("attn_bias"), "enable_gqa": query.size(1) != key.size(1)}
+    options |= {"attn_mask": arguments.get(MASK), "enable_gqa": query.size(1) != key.size(1)}
 
     def forward() -> torch.Tensor:
         return functional.scaled_dot_product_attention(query, key, value, **options)
@@ -183,16 +202,35 @@ def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
     return lambda: torch.autograd.grad(output, inputs, gradient, retain_graph=True)
 
 
-def describe_price(extra_s: float, step_s: float, faster_package: str) -> str:
+def describe_price(price: Price, step_s: float, faster_package: str) -> str:
     """Return a message on what deterministic attention costs; empty if that isn't worth a line.
 
     `faster_package`: one that has a faster deterministic kernel, and is not installed.
     """
-    if extra_s < SHARE_MIN * step_s or extra_s <= 0:
+
+    def matters(seconds: float) -> bool:
+        return seconds >= SHARE_MIN * step_s > 0
+
+    def share(seconds: float) -> str:
+        return f"{min(1.0, seconds / step_s):.0%} of a step ({seconds * 1e3:.0f} of {step_s * 1e3:.0f} ms)"
+
+    findings = list[str]()
+    if matters(extra_s := price.unmasked_s + price.masked_s):
+        findings.append(f"is slower than the script's own kernel, by {share(extra_s)}")
+        if matters(price.masked_s):
+            findings[0] += (
+                f". Calls with a mask, as for padded or packed batches, lose {price.masked_s * 1e3:.0f} ms, and "
+                "FlashAttention takes none of them"
+            )
+    if matters(price.flex_s):
+        findings.append(
+            f"can't be autotuned: flex attention takes {share(price.flex_s)}, of which tuned tiles may save a part"
+        )
+    if not findings:
         return ""
-    also = f"; or install {faster_package}, whose deterministic kernel new runs take" if faster_package else ""
+    helps = faster_package and matters(price.unmasked_s)
+    also = f"; or install {faster_package}, whose deterministic kernel new runs take" if helps else ""
     return (
-        f"deterministic attention is slower than the script's own kernel, by {min(1.0, extra_s / step_s):.0%} of a "
-        f"step ({extra_s * 1e3:.0f} of {step_s * 1e3:.0f} ms). --training.numerics=fast leaves all kernels to the "
-        f"script, and is not bitwise reproducible{also}"
+        f"{SUBJECT} {'. It also '.join(findings)}. --training.numerics=fast leaves all kernels to the script, and is "
+        f"not bitwise reproducible{also}"
     )

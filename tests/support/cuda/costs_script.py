@@ -1,0 +1,108 @@
+"""Jobs and calls whose use of memory and of NCCL is counted: `costs_script.py pieces|blocks|alone`."""
+
+import mmap
+import os
+import re
+import runpy
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+from support.cuda import course
+from support.cuda.course import log
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+
+import elaswave as ew
+from elaswave.base import device
+from elaswave.engines.sharded.host_shards import NAME
+from elaswave.engines.sharded.sums import _exchange_rows
+from elaswave.links import device_group
+from elaswave.links.torch_group import TorchGroup
+from elaswave.state.numerics.attention_price import CallCounter
+
+
+def log_spanned_pieces(targets, sources):
+    """Of each copy between a snapshot and the device; CUDA refuses one that spans two."""
+    for pair in zip(targets, sources, strict=True) if isinstance(targets, list | tuple) else [(targets, sources)]:
+        if all(map(torch.is_tensor, pair)) and pair[0].is_cuda != pair[1].is_cuda:
+            host = pair[pair[0].is_cuda]
+            start = host.data_ptr()
+            pinned = re.findall(rf"^(\w+)-(\w+) rw-s.*{NAME}", Path("/proc/self/maps").read_text(), re.MULTILINE)
+            if any(int(first, 16) <= start < int(stop, 16) for first, stop in pinned):
+                size = device.PINNED_PIECE_BYTES
+                log("to-device" if pair[0].is_cuda else "to-host", (start % size + host.nbytes - 1) // size + 1)
+
+
+def pieces():
+    """A sharded loop in which each weight spans several pieces of a snapshot's memory."""
+    device.PINNED_PIECE_BYTES = int(os.environ["PIECE_PAGES"]) * mmap.PAGESIZE
+    sys.modules["cuda_kernels"].count_copies = log_spanned_pieces
+    torch.manual_seed(0)
+    loader = DataLoader(torch.randn(4 * course.STEPS, 90), 2)
+    model = nn.Linear(90, 91)
+    with ew.join() as job:
+        fully_shard(model, mesh=job.mesh()["dp"])
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
+        job.keep(model, optimizer)
+        for step in job.steps(loader, batches_per_step=2):
+            for batch in step:
+                model(batch.to(job.device)).square().mean().backward()
+            optimizer.step()
+            course.after_step(job, step.number)
+
+
+def blocks():
+    """A pipeline whose gradients fill many of the blocks that pass through the host."""
+    device_group.TRANSFER_BLOCK = 500
+    reducing = TorchGroup.reducing
+    TorchGroup.reducing = lambda self, x, parts: log("blocks", len(parts)) or reducing(self, x, parts)
+    runpy.run_path(str(Path(__file__).with_name("pipeline_script.py")), run_name="__main__")
+
+
+def ahead():
+    """Logs the freed bytes of an exchange that the allocator holds back until it has asked the device."""
+    backend = dist.ProcessGroupNCCL(dist.HashStore(), 0, 1, dist.ProcessGroupNCCL.Options())
+    backend._reduce_scatter_base(*torch.ones(2, 8, device="cuda")).wait()
+
+    def shift(sends, receives):
+        backend._start_coalescing()
+        for operation, messages in ((backend.send, sends), (backend.recv, receives)):
+            for _, tensor in messages:
+                operation([tensor], 0, 0)
+        backend._end_coalescing().wait()
+
+    workers = SimpleNamespace(rank=0, size=2, shift=shift)
+    for name, exchange in (
+        ("ours", lambda rows: _exchange_rows(workers, rows, 1.0)),
+        ("plain", lambda rows: shift([(0, rows)], [(0, torch.empty_like(rows))])),
+    ):
+        exchange(torch.ones(2, 1 << 18, device="cuda"))
+        statistics = torch.cuda.memory_stats()
+        log(name, statistics["active_bytes.large_pool.current"])
+
+
+def flex():
+    """The stand-in's events are always a millisecond apart."""
+    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
+
+    launched = []
+    plain_run = CachingAutotuner.run = lambda kernel, stream: launched.append(kernel)
+    templates = Path(torch._inductor.__file__).parent / "kernel"
+    counter = CallCounter(torch.device("cuda", 0))
+    for name in ("flex_attention", "flex_backwards", "triton_mm"):
+        for max_autotune in (False, True):
+            kernel = object.__new__(CachingAutotuner)
+            kernel.fn = SimpleNamespace(src=next(templates.rglob(f"{name}.py.jinja")).read_text())
+            kernel.inductor_meta = {"max_autotune": max_autotune}
+            kernel.run(stream=0)
+    counter.stop()
+    assert (CachingAutotuner.run, len(launched)) == (plain_run, 6)
+    log("flex-ms", round(1e3 * counter.price().flex_s))
+
+
+for part in {"pieces": [pieces], "blocks": [blocks], "alone": [ahead, flex]}[sys.argv[1]]:
+    part()
