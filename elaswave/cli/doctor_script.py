@@ -20,6 +20,7 @@ from elaswave.cli.trial_command import trial_of_command
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import (
+    attention_rows,
     checkpoint_row,
     conclusion,
     cost_rows,
@@ -176,6 +177,7 @@ def _training_rows(
                 stock_again = again.training
         yield from compared_rows(Trainings(stock=stock, ours=ours, stock_again=stock_again, ours_again=fast))
     yield from cost_rows(stock, ours, fast)
+    yield from attention_rows(runs["elaswave"].output)
 
 
 def _lines_to_report(run: TrialRun) -> list[str]:

@@ -146,7 +146,7 @@ class Kernels:
     def _tell_price(self, counter: CallCounter, step_s: float) -> None:
         """Warn of the time that deterministic kernels add to a step of `step_s` seconds, if that is worth telling."""
         with suppress(RuntimeError):  # no memory, or no such kernel; a device that has failed raises it again
-            if line := describe_price(counter.extra_seconds(), step_s, attention.missing_package(self._member.device)):
+            if line := describe_price(counter.price(), step_s, attention.missing_package(self._member.device)):
                 worker_log.warning(line)
 
     # -- operations without a deterministic kernel -------------------------------------------------------------------
