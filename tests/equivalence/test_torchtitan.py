@@ -187,9 +187,11 @@ def test_a_pipeline_is_named_and_keeps_its_processes(tmp_path: Path, data: Path)
 
 
 @slow
-def test_deepep_is_named_as_not_elastic(data: Path):
-    """Its kernels need GPUs, so no job runs."""
+def test_deepep_and_symmetric_memory_are_not_elastic_and_flex_attention_has_large_tiles(data: Path):
+    """Their kernels need GPUs, so no job runs."""
     command = [sys.executable, "-m", "support.titan_refusals"]
     variables = os.environ | {"TITAN_DATA": str(data), "PYTHONPATH": str(ROOT / "tests")}
     shown = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=200, check=True).stdout
     assert {"standard:", "deepep: DeepEPTokenDispatcher"} <= {*shown.splitlines()}
+    assert {"tp 1:", "tp 2: compile.enable_async_tensor_parallel tp_gemm_backend = dist_gemm"} <= {*shown.splitlines()}
+    assert {"tiles 32 x 32:", "tiles 64 x 128: flex attention is not autotuned"} <= {*shown.splitlines()}

@@ -10,12 +10,14 @@ from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.quantization.utils import has_quantization
 from torchtitan.components.validate import Validator
 from torchtitan.models.common.attention import ScaledDotProductAttention
+from torchtitan.models.common.dist_gemm import AllGatherFusedFeedForward, AllGatherFusedQKVLinear, RowParallelLinear
 from torchtitan.models.common.token_dispatcher import AllToAllTokenDispatcher, LocalTokenDispatcher
 
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.errors import ConfigError
 
 BACKEND = "partial_dtensor"  # in the others, a batch is part of one tensor whose size depends on the workers
+DIST_GEMM = (AllGatherFusedFeedForward, AllGatherFusedQKVLinear, RowParallelLinear)
 LOOP_METHODS = ("train", "train_step", "batch_generator", "should_continue_training", "init_distributed")
 
 
@@ -33,6 +35,11 @@ def refusals(config: Any, kind: type, elastic: type) -> Iterator[str]:
     if parallelism.expert_parallel_degree > 1:  # the kernels of the others can't be aborted
         dispatchers = {type(found) for _, found, _, _ in model.traverse(LocalTokenDispatcher.Config)}
         yield from sorted(kind._owner.__name__ for kind in dispatchers - {AllToAllTokenDispatcher.Config})
+    if parallelism.tensor_parallel_degree > 1:  # symmetric memory needs a store that all ranks share
+        if config.compile.enable_async_tensor_parallel:
+            yield "compile.enable_async_tensor_parallel"
+        if any([*model.traverse(layer.Config)] for layer in DIST_GEMM):
+            yield "tp_gemm_backend = dist_gemm"
     if config.comm.mode != "default":
         yield f"comm.mode = {config.comm.mode}"
     if config.checkpoint.create_seed_checkpoint:

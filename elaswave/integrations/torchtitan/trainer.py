@@ -31,6 +31,7 @@ from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
 from elaswave.integrations.torchtitan.data import RankStream
+from elaswave.integrations.torchtitan.flex_tiles import use_default_tiles
 from elaswave.job import Job
 from elaswave.launch.unedited.frameworks import replace_class
 from elaswave.launch.worker.arrival import initial_workers, starts_as_main
@@ -91,6 +92,8 @@ class Trainer(PlainTrainer):
         self._batches_per_step = recipe.batches_per_step(config, initial_workers())
         self._has_metric_logger = False
         adapted, changes = recipe.adapted(config, workers, initial_workers(), self._runtime.config.training.seed)
+        if job.member.is_exact:
+            changes += use_default_tiles(config)
         if starts_as_main():
             log.info("; ".join(["torchtitan trains elastically", *changes]))
         parallelize = partial(self._parallelize, config.model_spec.parallelize_fn)
