@@ -124,9 +124,11 @@ def attention(device: torch.device, *, small: bool) -> dict[str, float]:
     x = torch.randn(1, 2, 16, 8) if small else torch.randn(4, 16, 2048, 128)
     x = x.to(device, half_dtype(device)).requires_grad_()
     figures = dict[str, float]()
+    mask = torch.ones(x.size(2), x.size(2), dtype=torch.bool).tril().to(device)
     for name, is_deterministic in (("any kernel, ms", False), ("deterministic, ms", True)):
         torch.use_deterministic_algorithms(is_deterministic)
         figures[name] = 1e3 * seconds(lambda: scaled_dot_product_attention(x, x, x, is_causal=True).sum().backward())
+        figures[f"masked, {name}"] = 1e3 * seconds(lambda: scaled_dot_product_attention(x, x, x, mask).sum().backward())
     return figures
 
 

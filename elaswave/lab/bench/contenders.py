@@ -368,6 +368,13 @@ CONTENDERS: Mapping[str, RecoveryContender] = {
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
         state_bytes=lambda workers: STATE_BYTES / workers,
     ),
+    f"{SHARDED}, as on GPUs": RecoveryContender(
+        does=f"as {SHARDED}, without the paths that only CPUs take: the standby shards its model only when it has a "
+        "rank, survivors reshard twice, and all compute in the check of its first batch",
+        make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded-as-on-gpus"),
+        beside=SHARDED,
+        state_bytes=lambda workers: STATE_BYTES / workers,
+    ),
     TORCHFT: RecoveryContender(
         does="the other replicas continue without the failed one, which torchrun starts again; default settings: a "
         "replica counts as dead after 5 s",

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, replace
 from importlib.util import find_spec
 from typing import Any
 
@@ -16,7 +16,7 @@ from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import agreement
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, spread, summary
 from elaswave.lab.playback.player import Played
-from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Speeds
+from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, Recompute, Setup, Speeds
 from elaswave.lab.playback.trace import Kind
 from elaswave.lab.simulator.agreement import LEVEL_S, PER_WORKER_S
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, is_beyond_limit
@@ -71,6 +71,8 @@ METHOD = (
     "The whole price has the attention kernel that each side gets: in deterministic mode torch takes FlashAttention-2 "
     "in place of cuDNN's. The goals apply at equal attention, also with PCIe 4 or a slow host, for steps from "
     f"{GOALS_FROM_S} s.",
+    "With a mask, as for padded or packed batches, no FlashAttention helps. The deterministic kernel is then given "
+    "the rates of FlashAttention-2, on one multiprocessor for each head of a sample in its backward pass.",
     "Don't trust it for differences below 2 %; for how much exchanges slow kernels down; for stragglers and busy "
     "networks; or for memory and recoveries, which `elaswave plan --model-parameters` estimates.",
 )
@@ -103,7 +105,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--published", action="store_true", help=about)
     about = "measure on this machine what an agreement of the workers costs, instead"
     parser.add_argument("--measure-agreement", action="store_true", help=about)
-    for speed in fields(Speeds):
+    for speed in ASSUMED:
         about = f"assumed: {speed.metadata['about']} (default {speed.default:g})".replace("%", "%%")
         parser.add_argument(_option(speed.name), type=_speed, default=speed.default, metavar="X", help=about)
 
@@ -136,7 +138,7 @@ def run(arguments: argparse.Namespace) -> Result:
         in_use = {"level_ms": 1e3 * LEVEL_S, "per_worker_us": 1e6 * PER_WORKER_S}
         figures = {"measured": agreement.measure(), "in playback and simulator": in_use}
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
-    speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in fields(Speeds)})
+    speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in ASSUMED})
     setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments)
     result = Result(bench="native", config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]}, compact=True)
     PROGRESS.so_far = lambda: result
@@ -146,7 +148,7 @@ def run(arguments: argparse.Namespace) -> Result:
     for setup in setups:
         PROGRESS.tell(f"recording {_title(setup)}: {', '.join([PLAIN, *arguments.numerics])}")
         add_played(result, setup, record(setup, conditions_of(speeds), [PLAIN, *arguments.numerics]))
-    assumed = " ".join(f"{_option(name)} {value:g}" for name, value in asdict(speeds).items())
+    assumed = " ".join(f"{_option(speed.name)} {getattr(speeds, speed.name):g}" for speed in ASSUMED)
     result.notes += [*METHOD, f"Assumed: {assumed}"]
     return result
 
@@ -211,6 +213,7 @@ def conditions_of(speeds: Speeds) -> dict[str, Speeds]:
     equal = speeds.with_equal_attention()
     return {
         WHOLE_PRICE: speeds,
+        "with a mask": replace(speeds, has_mask=True),
         "FlashAttention-3": speeds.with_flash_attention_3(),
         EQUAL_ATTENTION: equal,
         PCIE_4: equal.with_pcie_4(),

@@ -15,6 +15,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import patch
 
 from elaswave.base.files import write_file
 from elaswave.launch import bootstrap
@@ -148,6 +149,17 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
             for (number,) in step:
                 workload.loss(model, step.number, int(number)).backward()
             optimizer.step()
+
+
+def sharded_as_on_gpus(worker: Worker) -> None:
+    """Train a sharded model without the shortcuts in a recovery that only CPUs have."""
+    from elaswave.core.joining import wait_for_local_rank
+    from elaswave.engines.sharded.served_check import ServedCheck
+    from elaswave.engines.sharded.swap import Swap
+
+    wait_for_local_rank()  # a standby has no GPU until then, and so can't shard its model
+    with patch.object(Swap, "_is_worthwhile", False), patch.object(ServedCheck, "_is_possible", lambda _: False):
+        loop(worker, sharded=True)
 
 
 def trainer(worker: Worker) -> None:
@@ -296,6 +308,7 @@ WORKERS: Mapping[str, Callable[[Worker], None]] = {
     "loop": loop,
     "restart": restart,
     "sharded": partial(loop, sharded=True),
+    "sharded-as-on-gpus": sharded_as_on_gpus,
     "torchft": torchft,
     "trainer": trainer,
 }

@@ -5,11 +5,12 @@ issued, its stream and its events have come to it, and its part of the device is
 processors, on the links within the host, on the network, and on each direction of the bus.
 """
 
+import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from elaswave.lab.playback.setup import Setup, Speeds
+from elaswave.lab.playback.setup import SHAPES, Setup, Speeds
 from elaswave.lab.playback.trace import ON_HOST, Kind, Operation
 from elaswave.lab.simulator.agreement import agreement_s
 
@@ -59,6 +60,20 @@ def _flops_per_s(operation: Operation, speeds: Speeds) -> float:
     return speeds.deterministic_flops if operation.is_deterministic else speeds.attention_flops
 
 
+def _slowdown_by_mask(operation: Operation, setup: Setup, speeds: Speeds) -> float:
+    """Return how many times as long an operation's arithmetic takes because attention has a mask.
+
+    With a mask, kernels compute all pairs of tokens, and not only the causal half. The only deterministic one, torch's
+    memory-efficient kernel, gives each head of a sample to a single multiprocessor in its backward pass.
+    """
+    if not (speeds.has_mask and operation.kind is Kind.ATTENTION):
+        return 1.0
+    if not (operation.is_deterministic and operation.name.endswith("backward")):
+        return 2.0
+    waves = setup.batch_size * SHAPES[setup.model].heads / setup.tp / speeds.multiprocessors
+    return 2.0 * math.ceil(waves) / waves
+
+
 def _issuing_s(operation: Operation, speeds: Speeds) -> float:
     """Return the seconds of the host's Python, torch calls and launch since the previous operation."""
     launch_s = 0.0 if operation.kind in ON_HOST else speeds.launch_s
@@ -97,6 +112,7 @@ def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
     match operation.kind:
         case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
             arithmetic_s = operation.flops / _flops_per_s(operation, speeds)
+            arithmetic_s *= _slowdown_by_mask(operation, setup, speeds)
             return max(speeds.kernel_s, arithmetic_s, num_bytes / speeds.device_speed)
         case Kind.COLLECTIVE:
             hops = len(operation.ranks) or setup.workers

@@ -1,6 +1,6 @@
 """What is played: a model, its batches and its cluster, and the speeds that are assumed of that."""
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from typing import Any
 
@@ -111,6 +111,9 @@ class Speeds:
     On such a GPU torch computes attention with cuDNN (https://github.com/pytorch/pytorch/pull/162073), but in its
     deterministic mode with FlashAttention-2. Their rates, and those of deterministic FlashAttention-3, are for 8,192
     causal tokens and heads of 128, from https://github.com/Dao-AILab/flash-attention/pull/1893.
+
+    Attributes:
+        has_mask: attention gets a mask, as for padded or packed batches.
     """
 
     product_flops: float = _assumed(600e12, "operations per second in large matrix products")
@@ -130,6 +133,8 @@ class Speeds:
     kernel_s: float = _assumed(2.5e-6, "seconds that the shortest kernel takes")
     agreement_s: float = _assumed(LEVEL_S, "seconds of an agreement for each level of its tree; 9 workers have one")
     contention: float = _assumed(0.08, "share by which kernels are slower beside an exchange")
+    multiprocessors: float = _assumed(132, "of a device, among which masked attention divides its heads")
+    has_mask: bool = False
 
     def with_equal_attention(self) -> "Speeds":
         """Return these speeds with deterministic attention as fast as the usual kernel, as if determinism were free."""
@@ -144,3 +149,6 @@ class Speeds:
 
     def with_slow_host(self) -> "Speeds":
         return replace(self, launch_s=15e-6, call_s=8e-6, python_s=SLOW_PYTHON_S)
+
+
+ASSUMED = [speed for speed in fields(Speeds) if speed.metadata]

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
-from elaswave.lab.playback.player import WAKE_S, Played, play
+from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
@@ -150,3 +150,14 @@ def test_the_calls_of_the_recorded_code_are_counted_and_those_of_the_recorder_ar
         finally:
             sys.setprofile(profiler)
     assert [operation.python_calls for operation in trace.operations] == [2, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("is_deterministic", "samples", "times"), [(False, 2, 2), (True, 2, 2 * 132 / 64), (True, 8, 2 * 264 / 256)]
+)
+def test_a_mask_leaves_multiprocessors_idle_in_the_deterministic_backward_pass(is_deterministic, samples, times):
+    trace = Trace()
+    trace.launch(Kind.ATTENTION, "attention_backward", flops=1e15, is_deterministic=is_deterministic)
+    setup = Setup(model="7B", workers=8, batch_size=samples)
+    plain_s, masked_s = (duration_s(*trace.operations, setup, Speeds(has_mask=mask)) for mask in (False, True))
+    assert masked_s == pytest.approx(times * plain_s)
