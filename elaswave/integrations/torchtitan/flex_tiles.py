@@ -9,7 +9,7 @@ from torchtitan.models.common.attention import FlexAttention
 from elaswave.base.patches import Patch
 from elaswave.state.numerics.flex_timer import FlexTimer
 
-TORCHTITAN_FLEX = Patch(
+TORCHTITAN_FLEX_TILES = Patch(
     name="torchtitan-flex-tiles",
     replaces=("torchtitan.models.common.attention:FlexAttention.{inductor_configs, _compiled_flex_attn}",),
     reason=(
@@ -24,7 +24,7 @@ TUNERS = ("max_autotune", "coordinate_descent_tuning")
 
 def use_default_tiles(config: Any) -> list[str]:
     """Turn off the autotuning of a config's flex attention, and return the changes that users must know."""
-    TORCHTITAN_FLEX.check()
+    TORCHTITAN_FLEX_TILES.check()
     is_tuned = any(map(FlexAttention.inductor_configs.get, TUNERS)) and not config.debug.deterministic
     if not (is_tuned and [*config.model_spec.model.traverse(FlexAttention.Config)]):
         return []

@@ -7,6 +7,7 @@ import torch
 
 from elaswave.engines.estimate import Cost, JobSize, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
 from elaswave.engines.sharded.grid import Grid, fit_grid
+from elaswave.engines.sharded.memory import PEER_BYTES
 from elaswave.engines.sharded.shards import buffer_bytes, copy_routes
 from elaswave.state.states import ShardedLeaf
 
@@ -118,7 +119,7 @@ def test_a_model_parallel_job_has_the_snapshots_that_the_engine_would_make(worke
 
 def test_tensor_parallelism_divides_the_gathered_layer_and_adds_traffic():
     job = JobSize(model_parameters=8e9, tp=8)
-    assert sharded(job, nccl=True).device_bytes == pytest.approx(20e9 + 18 * 1e9 / 32)
+    assert sharded(job, nccl=True).device_bytes == pytest.approx(20e9 + 18 * 1e9 / 32 + 7 * PEER_BYTES)
     assert fsdp(job).received_bytes == pytest.approx(32 * 8 * 7 * 2 * job.tokens * job.width)
     assert sharded(job, nccl=True).received_bytes == fsdp(job).received_bytes
 
