@@ -186,7 +186,6 @@ ACCELERATOR_INTERNALS = Patch(
         "accelerate.accelerator:Accelerator.prepare_data_loader": ("097d2911",),
         "accelerate.accelerator:Accelerator.prepare_scheduler": ("a2af571e",),
         "accelerate.accelerator:Accelerator.skip_first_batches": ("6c8776ce",),
-        "accelerate.accelerator:Accelerator.set_trigger": ("9c955cf4",),
     },
     reason="The elastic `Accelerator` assigns batches to workers, and accumulates their gradients.",
     tested="accelerate",
@@ -292,7 +291,10 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.trainer.setup:_init_debugging_flags._val_check_time_interval",
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector._layer_sync",
         "lightning.pytorch.trainer.connectors.data_connector:{_get_distributed_sampler, _parse_num_batches, "
-        "_DataConnector._resolve_sampler}",
+        "_DataConnector._resolve_sampler, _DataConnector._requires_distributed_sampler}",
+        "lightning.pytorch.strategies.ddp:DDPStrategy.{_process_group_backend, _configure_launcher}",
+        "lightning.fabric.strategies.ddp:DDPStrategy.{_process_group_backend, _configure_launcher, "
+        "_backward_sync_control}",
         "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector._loaded_checkpoint",
         "lightning.pytorch.core.module:LightningModule.{_current_fx_name, _device, _device_mesh, "
         "_on_before_batch_transfer}",
@@ -328,6 +330,11 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.fabric.utilities.init:_materialize_distributed_module",
     ),
     rewrites={
+        "lightning.pytorch.strategies.ddp:DDPStrategy.setup": ("94e5bd82",),
+        "lightning.pytorch.strategies.ddp:DDPStrategy._setup_model": ("2d79546d",),
+        "lightning.pytorch.strategies.ddp:DDPStrategy.setup_distributed": ("fc3b0e09",),
+        "lightning.fabric.strategies.ddp:DDPStrategy._setup_distributed": ("bcbd1caa",),
+        "lightning.fabric.strategies.ddp:DDPStrategy._set_world_ranks": ("ca74243c",),
         "lightning.pytorch.strategies.strategy:Strategy.optimizer_step": ("f5400f56",),
         "lightning.pytorch.strategies.strategy:Strategy.load_optimizer_state_dict": ("b614ac7f",),
         "lightning.pytorch.strategies.strategy:Strategy.save_checkpoint": ("e7a5693a",),

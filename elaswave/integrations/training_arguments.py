@@ -8,11 +8,9 @@ from typing import Any
 
 import torch
 from transformers import TrainingArguments
-from transformers.training_args import ParallelMode
 
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.world import calling_package
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
 from elaswave.integrations.sharding.zero_functions import serve_deepspeed
 from elaswave.integrations.trainer.request import take_sharding
@@ -26,13 +24,8 @@ TRAINING_ARGUMENTS = Patch(
         "transformers.training_args:TrainingArguments.should_log",
         "transformers.training_args:TrainingArguments.should_save",
         "transformers.training_args:TrainingArguments.main_process_first",
-        "transformers.training_args:TrainingArguments.parallel_mode",
     ),
-    reads=("sys:_getframe",),
-    reason=(
-        "The arguments would create a process group of fixed size, and let every worker log and save. The call stack "
-        "tells whether transformers asks for the `parallel_mode`, which would use that group, or other code."
-    ),
+    reason="The arguments would take the first GPU, and let a fixed worker log and save.",
     tested="transformers",
     switch=(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
@@ -49,7 +42,8 @@ def choose_device(args: Any) -> torch.device:
     GPUs.
     """
     launched.hide_launcher()
-    device = _choose_device(args)
+    with launched.world.alone():
+        device = _choose_device(args)
     if device.type != "cuda" or launched.device_index is None:
         return device
     args._n_gpu = 1
@@ -72,22 +66,7 @@ def post_init(args: Any) -> None:
     check_generation_batch(args, launched.initial_workers())
 
 
-def parallel_mode(args: Any) -> ParallelMode:
-    """Return `DISTRIBUTED` if the world size is above 1, unless transformers itself asks.
-
-    Scripts and libraries decide by the mode what they train; sentence-transformers, for example, drops an incomplete
-    round.
-    """
-    mode = _parallel_mode.__get__(args)
-    if launched.world.size == 1 or calling_package() in (None, "transformers"):
-        return mode
-    launched.world.has_told_mode = True
-    return ParallelMode.DISTRIBUTED
-
-
 TRAINING_ARGUMENTS.check()
-_parallel_mode = TrainingArguments.parallel_mode
-TrainingArguments.parallel_mode = property(parallel_mode)  # type: ignore[method-assign]
 _post_init = TrainingArguments.__post_init__
 TrainingArguments.__post_init__ = post_init  # type: ignore[method-assign]
 _choose_device = TrainingArguments._setup_devices.func

@@ -41,7 +41,7 @@ from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.trainer.step_size import keep_step_size
-from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned, without_gather_of_loss
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.integrations.trl.evaluation import generation_of
@@ -239,7 +239,7 @@ class Elastic(_AnyTrainer):
         self.__scales.generation = computation.resume(saved)
         self.__computation = computation
         load_alone = world.alone()(self.get_train_dataloader)  # a subclass may divide the data by rank there
-        with computation.training(), replaced(self, get_train_dataloader=load_alone):
+        with computation.training(), replaced(self, get_train_dataloader=load_alone), without_gather_of_loss():
             return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
@@ -457,6 +457,11 @@ class Elastic(_AnyTrainer):
         if self.__job is not None:
             self.__runtime.confirm_owner()  # the Trainer may delete all but the best checkpoint
         return super()._finalize_training(*args, **more)
+
+    def store_flos(self) -> None:
+        """Add up the operations since the last call. Every worker has counted those of all ranks."""
+        with world.alone():
+            super().store_flos()
 
     def __add_loss(self, loss: float) -> None:
         """Add a step's loss to the Trainer's sum; as there, a filtered NaN or infinity counts as the mean so far."""

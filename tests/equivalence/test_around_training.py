@@ -13,7 +13,7 @@ from elaswave.links import tree
 
 SCRIPT = str(ROOT / "tests/support/around_training_script.py")
 FALLS_BACK = "begins again as under torchrun"
-REFUSED = "dist.reduce(torch.ones(1), 0)"
+REFUSED = "dist.all_gather_object([None] * 2, object())"
 REFUSED_ANYWHERE = "raise sys.modules['elaswave.errors'].ConfigError('this', 'call', 'is not elastic')"
 MEET = """
 Path(f"{0}-{{dist.get_rank()}}").touch()

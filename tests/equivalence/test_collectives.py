@@ -45,11 +45,31 @@ def test_those_for_metrics_and_a_kill_change_no_bit(kind, job: TrainJob):
     assert wounded == without_collectives
 
 
-@pytest.mark.slow
-def test_one_that_is_not_served_falls_back_and_is_named(job: TrainJob):
-    output = run(job, "accelerate", BEFORE="dist.reduce(torch.ones(1), 0)")
-    assert re.search(rf"torch\.distributed\.\S*reduce at <string>:1.*{FALLS_BACK}", output), output
+OWN_PARALLELISM = {
+    "DDP": "globals().update(kept=torch.nn.parallel.DistributedDataParallel(Model(4, 2)))",
+    "DDP in a given group": "globals().update(kept=torch.nn.parallel.DistributedDataParallel(Model(4, 2), "
+    "process_group=dist.new_group()))",
+    "ZeroRedundancyOptimizer": "from torch.distributed.optim import ZeroRedundancyOptimizer as Zero; "
+    "Zero(model.parameters(), torch.optim.SGD)",
+    "DistributedSampler": "import functools; data = torch.utils.data; "
+    "globals().update(DataLoader=functools.partial(data.DataLoader, sampler=data.DistributedSampler(samples)))",
+    "a message": "(dist.recv if get_rank() else dist.send)(torch.ones(1), 1 - get_rank())",
+    "a collective in a collator": "import functools; "
+    "globals().update(DataLoader=functools.partial(DataLoader, collate_fn=lambda rows: summed(torch.stack(rows))))",
+}
+IN_CI = ("DDP", "ZeroRedundancyOptimizer", "DistributedSampler")
+
+
+@pytest.mark.parametrize("name", [name if name in IN_CI else slow(name) for name in OWN_PARALLELISM])
+def test_a_script_that_needs_a_group_of_processes_falls_back(name, job: TrainJob):
+    assert FALLS_BACK in run(job, "accelerate", BEFORE=OWN_PARALLELISM[name])
     assert len(results(job)) == 1
+
+
+@pytest.mark.slow
+def test_a_subgroup_beside_which_a_rank_has_none_falls_back(job: TrainJob):
+    output = run(job, "accelerate", workers=3, BEFORE="dist.new_group([0, 1])")
+    assert re.search(rf"no group of their own.*{FALLS_BACK}", output), output
 
 
 def test_a_sampler_that_asks_for_its_rank_stays_elastic_and_the_next_main_worker_has_rank_0(job: TrainJob):

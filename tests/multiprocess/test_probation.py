@@ -75,7 +75,7 @@ def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, e
 
 
 def catching_refusal(handler):
-    code = f"try: torch.distributed.reduce(torch.ones(1), 0)\nexcept Exception: {handler}"
+    code = f"try: torch.distributed.all_gather_object([None] * 2, object())\nexcept Exception: {handler}"
     return f"exec({code!r})"
 
 
@@ -84,7 +84,7 @@ def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen
     status, shown = run(job, f"step == {step}", catching_refusal(f"raise SystemExit({chosen_status})"))
     assert (status, shown.count("stock: 2")) == (0, 2), shown
     (line,) = [line for line in shown.splitlines() if AGAIN in line]
-    assert "reduce" in line
+    assert "gather" in line
 
 
 @pytest.mark.slow
@@ -93,7 +93,7 @@ def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen
 )
 def test_a_refusal_that_is_caught_later_is_named(handler, fails, told, job: ToyJob):
     status, shown = run(job, "step == 4", catching_refusal(handler))
-    assert (bool(status), told in shown, "reduce" in shown, AGAIN in shown) == (fails, True, True, False), shown
+    assert (bool(status), told in shown, "gather" in shown, AGAIN in shown) == (fails, True, True, False), shown
 
 
 CATCHES_THE_END = """

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.utils.data import DataLoader
 
 exec(os.environ.get("FIRST", ""))
 
@@ -60,7 +61,7 @@ def wait_for_two():
 def train_with_accelerate():
     accelerator = Accelerator(cpu=True)
     run("BEFORE")
-    loader = torch.utils.data.DataLoader(samples)
+    loader = DataLoader(samples)
     prepared, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), loader)
     for step, x in enumerate(loader, 1):
         loss = prepared(x)["loss"]

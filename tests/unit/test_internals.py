@@ -67,6 +67,7 @@ NOT_RELIED_ON = {
     "launch/seal/folder.py": "_list_writable",
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
+    "integrations/interface/process_group.py": "_functional_collectives",
     "launch/unedited/frameworks.py": "_tensor",
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",

@@ -22,6 +22,7 @@ from torch.nn.utils import clip_grad
 from elaswave.base.device import copy_to_device
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, with_rows
+from elaswave.links.process_group import ElasticProcessGroup
 
 SHARDED_OPERATIONS = Patch(
     name="sharded-operations",
@@ -285,10 +286,12 @@ def replace_gathers(gathers: Gathers) -> None:
         return gathers.gather(partial(_whole_state, state, info), only_first_gets=info.cpu_offload)
 
     def save(*arguments: Any, **options: Any) -> Any:
+        _among_workers(options)
         return gathers.write_checkpoint(partial(_save, *arguments, **options)) or Metadata({})
 
     def load(*arguments: Any, **options: Any) -> None:
         options["no_dist"] = options.get("no_dist", False) or not gathers.has_others
+        _among_workers(options)
         _load(*arguments, **options)
 
     cast(Any, DTensor).full_tensor = full_tensor
@@ -296,6 +299,12 @@ def replace_gathers(gathers: Gathers) -> None:
     state_dict_saver._save_state_dict = save
     state_dict_loader._load_state_dict = load
     _inner(state_dict_saver.async_save).cell_contents = _save_at_once
+
+
+def _among_workers(options: dict[str, Any]) -> None:
+    """Let a distributed checkpoint use the workers' group, if a framework's script has given one of its ranks."""
+    if not isinstance(options.get("process_group"), ElasticProcessGroup):
+        options.pop("process_group", None)
 
 
 def _save_at_once(

@@ -28,6 +28,7 @@ from elaswave.base.internals import ACCELERATOR_INTERNALS, ACCELERATOR_TP_INTERN
 from elaswave.errors import NotElastic
 from elaswave.integrations.accelerate import checkpoints
 from elaswave.integrations.accelerate.shares import share_of
+from elaswave.integrations.accelerate.trigger import Trigger
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.batchwise import (
@@ -88,6 +89,7 @@ class Accelerator(accelerate.Accelerator):
     def __init__(self, *args: Any, job: Job | None = None, seed: int | None = None, **more: Any) -> None:
         launched.check_launcher()
         self.__sharded = _take_sharded_models(more)
+        self.__trigger = Trigger()
         self.__zero_save_hooks = OrderedDict[int, Callable[..., None]]()
         check_script_state(job, is_sharded=self.__sharded is not None)
         for name, remedy in REFUSED_ARGUMENTS.items():
@@ -119,11 +121,14 @@ class Accelerator(accelerate.Accelerator):
             group_size=1 if self.__sharded is None else self.__sharded.sharding.group_size,
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
+        self.__training.held.append(self.__trigger.variables)
         self.__training.around_loop = _as_active_loader
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
         )
         self.__training.share_of = partial(share_of, config, places_batches)
+        if config.dispatch_batches is False or not places_batches:
+            self.__training.streams_of_ranks = data_parallel.streams_of_ranks
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)
@@ -154,7 +159,9 @@ class Accelerator(accelerate.Accelerator):
         """Wrap a function so that only the main process runs it. Each call decides, as that process may change."""
         return _only_if(lambda: self.is_main_process, function)
 
-    on_last_process = on_main_process
+    def on_last_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
+        """Wrap a function so that only the last process runs it. Each call decides, as that process may change."""
+        return _only_if(lambda: self.is_last_process, function)
 
     def on_local_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
         """Wrap a function so that only one worker of each node runs it. Each call decides which."""
@@ -162,8 +169,8 @@ class Accelerator(accelerate.Accelerator):
 
     @property
     def is_last_process(self) -> bool:
-        """Whether this is the main process: a single worker has both roles."""
-        return self.is_main_process
+        """Whether this is the last rank; while a rank has no worker, whether it is the main process."""
+        return self.state.is_last_process
 
     def prepare(self, *args: Any, **more: Any) -> Any:
         """Prepare objects as Accelerate does, and let the job keep them, so that new workers get their state."""
@@ -227,9 +234,14 @@ class Accelerator(accelerate.Accelerator):
         return dataloader.skipping(num_batches)
 
     def _do_sync(self) -> None:
-        """Note that the script uses `accumulate`, which calls this; `backward` decides if a step is complete."""
+        """Count a batch as its rank would, whichever worker computes it. `accumulate` calls this.
+
+        Only `backward` can tell whether the batch completes a step.
+        """
         self.__asks_to_accumulate = True
-        self.gradient_state._set_sync_gradients(False)
+        training = self.__training
+        self.step = 0 if training.is_in_last_round else training.present_round + 1
+        self.gradient_state._set_sync_gradients(training.is_in_last_round_of_step)
 
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
         """Compute the gradients of a batch, and set `sync_gradients` if that completes the step.
@@ -271,11 +283,18 @@ class Accelerator(accelerate.Accelerator):
         """Set the weight of the current batch, such as its number of tokens if its loss is a mean over them."""
         self.__training.weigh(count)
 
-    def set_trigger(self) -> None:
-        """Raise NotElastic, as the trigger would be known to one worker only."""
-        reason = "is known to one worker only"
-        remedy = "decide by a value that is the same on every worker, such as an evaluation"
-        raise NotElastic("accelerator.set_trigger", "called", reason, remedy)
+    @property
+    def flag_tensor(self) -> torch.Tensor | None:
+        return self.__trigger.read(self.device)
+
+    @flag_tensor.setter
+    def flag_tensor(self, flag: torch.Tensor | None) -> None:
+        self.__trigger.write(flag)
+
+    @contextmanager
+    def join_uneven_inputs(self, joinables: Any, even_batches: bool | None = None) -> Iterator[None]:
+        """Do nothing, as no model is wrapped in DDP, and the job shares out an epoch's uneven last round."""
+        yield
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """Save a checkpoint, which appears complete or not at all. The main process writes it."""

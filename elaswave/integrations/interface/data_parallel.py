@@ -7,9 +7,10 @@ gradients of some rounds.
 import copy
 import math
 from collections.abc import Iterator, Sized
+from functools import partial
 from typing import Any
 
-from accelerate.data_loader import BatchSamplerShard
+from accelerate.data_loader import BatchSamplerShard, IterableDatasetShard, prepare_data_loader
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -38,6 +39,18 @@ def refuse_split_by_node(loader: Any) -> None:
         reason = "gives each process other samples"
         remedy = "leave it out, as elaswave shares out the batches"
         raise NotElastic("DataLoader.dataset", "split_dataset_by_node", reason, remedy)
+
+
+def streams_of_ranks(loader: Any, ranks: int) -> list[Any]:
+    """Return the shards of a stream that Accelerate gives to each rank if it doesn't dispatch batches.
+
+    The list is empty if all ranks read all data, and take turns in it.
+    """
+    if ranks == 1 or not (isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset)):
+        return []
+    prepare = partial(prepare_data_loader, loader, num_processes=ranks, dispatch_batches=False)
+    streams = [prepare(process_index=rank).dataset for rank in range(ranks)]
+    return [] if isinstance(streams[0], IterableDatasetShard) else streams
 
 
 def _drops_last(loader: Any) -> bool:

@@ -1,8 +1,8 @@
 """Jobs for frameworks that must not see that torchrun has started them.
 
 If transformers, Accelerate and Lightning find a launcher's variables, they create a process group of fixed size. So the
-variables are removed from the environment before such a framework looks, and restored while a job is joined. What a
-script asks about the processes is answered by `world`.
+variables are removed from the environment before such a framework looks, and restored while a job is joined. The
+framework then finds a process group that `world` serves.
 """
 
 import itertools
@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +29,13 @@ from elaswave.config import Config, ScriptState
 from elaswave.core.stay import current_stay, leave_at_exit
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import accelerate_state
-from elaswave.integrations.interface.distributed import Distributed
+from elaswave.integrations.interface.default_group import DefaultGroup
 from elaswave.integrations.interface.exchange import shares_folder_with_main
+from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
-from elaswave.integrations.interface.world import World
+from elaswave.integrations.interface.world import ImitatedRank, World
 from elaswave.job import Job
 from elaswave.job import join as join_job
 from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
@@ -54,9 +55,8 @@ ACCELERATE_ROLES = Patch(
         "accelerate.state:PartialState.is_last_process",
         "accelerate.state:PartialState.main_process_first",
         "accelerate.state:PartialState.local_main_process_first",
-        "accelerate.state:PartialState.wait_for_everyone",
     ),
-    reason="Accelerate has no process group here, so none would wait. The worker that logs changes after a failure.",
+    reason="The worker that logs changes after a failure, and a new worker would wait alone for its turn.",
     tested="accelerate",
     switch=(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
@@ -70,9 +70,9 @@ LAUNCHER_VARIABLES = (
 VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; Accelerate is kept from reading them
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
-OWN_GROUP_REFUSAL = (
-    "is used beside the framework, and has a fixed size",
-    "leave it to the framework, or see docs/loop.md#from-ddp",
+WHILE_LOADING = (
+    "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
+    "call it where the batch is computed",
 )
 
 _held_job: Job | None = None
@@ -131,12 +131,12 @@ def show_size(workers: int) -> None:
 
 
 def _install_world() -> None:
-    """Patch `torch.distributed` and Accelerate, once, so that `world` answers for size, rank and collectives."""
+    """Give torch and Accelerate the process group that `world` serves, once."""
     global _is_world_installed
     if not _is_world_installed:
         _is_world_installed = True
-        Distributed(world).install()
-        accelerate_state.install(world)
+        default_group.install()
+        accelerate_state.install(world, default_group)
 
 
 def is_launcher_hidden() -> bool:
@@ -216,6 +216,22 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
     world.tell(str(difference))
 
 
+def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[None]:
+    """Return the context in which a data set and a collator see the rank that gets the batch with this number.
+
+    `group_size` ranks get the same batch, which is loaded as the first of them.
+    """
+    return world.as_rank(ImitatedRank(number * group_size % world.job_size, _gather_while_loading))
+
+
+def _gather_while_loading(name: str, value: Any) -> list[Any]:
+    """Let a script fall back that calls a collective while it loads a batch, or else warn, and repeat its value."""
+    if name != "barrier":
+        difference = NotElastic("a collective", name, *WHILE_LOADING)
+        fall_back_or_warn(difference, is_resumed=this_worker.has_earlier_work)
+    return [value] * world.job_size
+
+
 def check_joined(job: Job, package: str, entry: str) -> None:
     """Raise NotElastic if a training that has just ended did not take place in the job, but in each worker alone.
 
@@ -229,8 +245,14 @@ def check_joined(job: Job, package: str, entry: str) -> None:
 initial_workers = arrival.initial_workers
 
 
+def _has_framework() -> bool:
+    """Return whether the present job is a framework's, or the script has ended its training."""
+    return role.has_followed_job or _held_job is not None or current_stay() is not None
+
+
 role = Role(starts_as_main)
 world = World(role)
+default_group = DefaultGroup(world, has_framework=_has_framework)
 
 
 def hold_job(job: Job | None, seed: int | None) -> Job:
@@ -369,13 +391,12 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
 
     This replaces `PartialState.main_process_first` and `TrainingArguments.main_process_first`.
     """
-    with prepare_once(everywhere=not local):
+    if world.has_real_ranks:
+        turn = world.going_first(world.rank % (world.node_size if local else world.size) == 0)
+    else:
+        turn = prepare_once(everywhere=not local)
+    with turn:
         yield
-
-
-def wait_for_everyone(_: Any) -> None:
-    """Serve `PartialState.wait_for_everyone`; see `World.framework_barrier`."""
-    world.framework_barrier()
 
 
 def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
@@ -394,9 +415,9 @@ ACCELERATE_INTERNALS.check()
 ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
-    ("is_main_process", "is_last_process"),
+    ("is_main_process",),
+    is_last_process=property(lambda _: world.claim_last_task()),
     is_local_main_process=property(lambda _: world.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),
-    wait_for_everyone=wait_for_everyone,
 )

@@ -43,6 +43,11 @@ class Role:
         self._on_takeover = (lambda: None) if on_takeover is None else weakref.WeakMethod(on_takeover)
 
     @property
+    def has_followed_job(self) -> bool:
+        """Whether a framework trains, or has trained, in a job that still exists."""
+        return self._job() is not None
+
+    @property
     def job(self) -> Job | None:
         """The job from which the role is taken; None once its training is over."""
         job = self._job()

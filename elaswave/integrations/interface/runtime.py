@@ -172,6 +172,11 @@ class Runtime:
         return step._count_first(count_of)
 
     @property
+    def is_in_filler(self) -> bool:
+        """Whether the present batch only fills an epoch's last round, so that its loss must count as nothing."""
+        return self._loop.collectives.is_in_filler
+
+    @property
     def only_gathers_values(self) -> bool:
         """Whether the present batch is computed only to find what it gives to its collectives, if it calls any."""
         return self._loop.collectives.only_gathers_values

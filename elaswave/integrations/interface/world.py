@@ -1,4 +1,4 @@
-"""The one source of world size, rank and collectives, for scripts whose elastic framework has no process group.
+"""The one source of world size, rank and collectives, which a script reaches through its process group.
 
 The size is that of the job's start. Real ranks see what they see under torchrun: see `Ranks`. So does a framework's
 evaluation in rounds. Where ranks are imitated, the rest depends on where the script is:
@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
-from functools import partial
+from functools import partial, reduce
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -35,21 +35,25 @@ from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import is_worker
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
-from elaswave.script.loop.gathered_gradients import gather_with_gradients
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.variables.objects import is_of_script
 
 # These pass a script's collective on.
 RELAYS = ("elaswave", "accelerate", *lightning_names.PACKAGES, "lightning_utilities", "torch")
+RELAYS += ("typing_extensions", "warnings")  # they wrap torch's deprecated functions
 REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
     "mean": lambda stacked: stacked.sum(0) / len(stacked),
     "max": lambda stacked: stacked.amax(0),
     "min": lambda stacked: stacked.amin(0),
+    "product": lambda stacked: stacked.prod(0, dtype=stacked.dtype),
+    "band": partial(reduce, torch.bitwise_and),
+    "bor": partial(reduce, torch.bitwise_or),
+    "bxor": partial(reduce, torch.bitwise_xor),
 }
 METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
-OUTPUTS = {"dist.gather": 2, "dist.nn": 0, "dist.": 1, "broadcast": 1}  # arguments that collectives so named overwrite
+OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}  # arguments that collectives so named overwrite
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
 MAY_REPEAT = (
@@ -57,6 +61,11 @@ MAY_REPEAT = (
     "has counted there, it has each batch once for every worker"
 )
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
+NEEDS_REAL_RANKS = (
+    "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
+    "use the default group",
+)
+UNEVEN_SUBGROUPS = ("leaves out ranks that have no group of their own", "divide all ranks, as dist.new_subgroups does")
 
 
 class ImitatedRank(NamedTuple):
@@ -83,14 +92,15 @@ class World:
     Attributes:
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
         has_shares: whether the ranks have divided an evaluation since the last batch of a training.
-        has_told_mode: whether a Trainer's arguments have answered that its `parallel_mode` is distributed.
+        has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
     """
 
     def __init__(self, role: Role) -> None:
         self._role = role
         self.resumed_size = 0
         self.has_shares = False
-        self.has_told_mode = False
+        self.has_script_loop = False
+        self._subgroups = set[tuple[int, ...]]()
         self._before = exchange.BeforeTraining()
         self._after = exchange.AfterTraining()
         self._pid = os.getpid()
@@ -108,13 +118,14 @@ class World:
     # -- where the script is -----------------------------------------------------------------------------------
 
     @contextmanager
-    def alone(self) -> Iterator[None]:
+    def alone(self, is_alone: bool = True) -> Iterator[None]:
         """Show this thread a world of one process in this context.
 
-        This is for code of a framework that would otherwise divide work which the job divides itself.
+        This is for code of a framework that would otherwise divide work which the job divides itself. Where that
+        code calls the script, `alone(False)` shows all ranks again.
         """
         before = getattr(self._thread, "is_alone", False)
-        self._thread.is_alone = True
+        self._thread.is_alone = is_alone
         try:
             yield
         finally:
@@ -122,7 +133,7 @@ class World:
 
     @contextmanager
     def without_barriers(self) -> Iterator[None]:
-        """Let barriers pass in hooks that the job calls to take or load a state, as one worker may do that alone."""
+        """Let barriers pass in this context, as in hooks that one worker calls alone to take or load a state."""
         before = self._skips_barriers
         self._skips_barriers = True
         try:
@@ -177,11 +188,14 @@ class World:
         return _loaded_within(partial(self.as_rank, reader), stream)
 
     def divides_work(self) -> bool:
-        """Return whether each rank is to do its own part of what follows, outside of batches.
+        """Return whether each rank is to do its own part of what follows.
 
-        If so, this notes that all ranks are needed for that work.
+        Outside of batches, this then notes that all ranks are needed for that work.
         """
         loop = self._loop
+        if self.place is Place.BATCH:  # whoever computes the batch does that part, too
+            is_in_work = loop is None or self._imitated is not None or not loop.collectives.is_between_batches
+            return is_in_work or self.has_real_ranks
         if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE:
             return False
         loop.ranks.begin_evaluation()
@@ -222,6 +236,8 @@ class World:
         self._knows_rank = False
         if (loop := self._loop) is not None:
             loop.collectives.begin_work()
+        if self._subgroups and self.has_script_loop and loop is not None and loop.engine.computes_alone:
+            self.check_subgroups()
 
     @property
     def _loop(self) -> Loop | None:
@@ -288,11 +304,6 @@ class World:
         loop = self._loop
         step = loop.present_step if loop is not None and loop.status.is_computing else None
         return step is not None and step.ends_epoch and self._imitated is None
-
-    @property
-    def has_sharded_ranks(self) -> bool:
-        """Whether the script's own loop over a sharded model has had a worker for each rank in its last step."""
-        return (loop := self._loop) is not None and loop.ranks.sharded.had_all
 
     @property
     def has_other_ranks(self) -> bool:
@@ -401,6 +412,58 @@ class World:
         """Return the ranks that have a worker. This is a collective."""
         return sorted(self._exchange(name, self.rank, None, None) or range(self.size))
 
+    def claim_last_task(self) -> bool:
+        """Return whether this worker is to do what the last rank does. If that has no worker, the main one is."""
+        place = self.place
+        if place is Place.ALONE or (place is Place.OUTSIDE and self._num_ranks_present != self.job_size):
+            return self._role.claim_main_task()
+        return self.claim_rank() == self.job_size - 1
+
+    @property
+    def _num_ranks_present(self) -> int:
+        """The number of ranks that come to this place outside of batches; real ones do, also after a failure."""
+        if (loop := self._loop) is not None:
+            return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
+        return arrival.launched_workers() if (stay := self.stay) is None else len(stay.worker_ids)
+
+    # -- subgroups ---------------------------------------------------------------------------------------------
+
+    def join_subgroup(self, ranks: Sequence[int], *, is_sharded: bool) -> bool:
+        """Note that the script makes a group of some ranks, and return whether this rank is among them.
+
+        Raises NotElastic if ranks won't be real. Libraries make groups that a sharded model never uses, so there only
+        the use is refused.
+        """
+        if len(ranks) > 1 and not (self.has_script_loop or is_sharded):
+            raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)
+        self._subgroups.add(tuple(ranks))
+        if self._loop is not None or self.stay is not None:
+            return self.rank in ranks
+        if arrival.is_spare():
+            exchange.wait_for_rank(self._role.job)
+        return exchange.launched_rank() in ranks  # a replacement of rank 0 isn't the main worker yet
+
+    @property
+    def has_subgroups(self) -> bool:
+        """Whether the script has made a group of several ranks, but not of all."""
+        return any(len(ranks) > 1 for ranks in self._subgroups)
+
+    def check_subgroups(self) -> None:
+        """Keep a job with subgroups from shrinking; raise NotElastic if it can't serve them.
+
+        A worker holds only the groups of its own rank, so it can't compute the batches of another.
+        """
+        if not self.has_subgroups:
+            return
+        largest = [*max(sorted(self._subgroups), key=len)]
+        if len({rank for ranks in self._subgroups for rank in ranks}) < self.job_size:
+            raise NotElastic("dist.new_group", largest, *UNEVEN_SUBGROUPS)
+        if (loop := self._loop) is None:
+            return
+        if not (loop.ranks.are_several or loop.replay.is_on):
+            raise NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
+        loop.ranks.obstacle = loop.ranks.obstacle or NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
+
     # -- collectives -------------------------------------------------------------------------------------------
 
     def gather(self, name: str, value: Any) -> list[Any]:
@@ -408,11 +471,7 @@ class World:
         return self._collect(name, value, source=None)
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
-        if reduction not in REDUCTIONS:
-            remedy = f"use one of {', '.join(REDUCTIONS)}"
-            raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
-        parts = self.gather(name, tensor)
-        return REDUCTIONS[reduction](torch.stack([part.to(tensor.device) for part in parts]))
+        return reduced(name, [part.to(tensor.device) for part in self.gather(name, tensor)], reduction)
 
     def broadcast(self, name: str, value: Any, source: int) -> Any:
         values = self._collect(name, value, source=source)
@@ -430,10 +489,14 @@ class World:
     def barrier(self) -> None:
         """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
 
-        In a batch it waits only for the main worker, as the workers may have different numbers of batches.
+        In a batch of imitated ranks it waits only for the main worker, as the workers may have different numbers of
+        batches.
         """
         loop = self._loop
-        if self._imitated is not None:
+        caller = successor.find_caller(1, _is_of_group)
+        if caller is None or _is_framework(caller) or self._skips_barriers or main_tasks.is_alone:
+            self.framework_barrier()
+        elif self._imitated is not None:
             self._imitated.gather("barrier", None)
         elif loop is None:
             if (stay := self.stay) is None:
@@ -442,6 +505,9 @@ class World:
                 main_tasks.meetings(stay).barrier()
         elif self._meets_real_ranks():
             pass
+        elif self._is_in_real_batch:
+            self._role.pass_barrier()
+            self._wait_for_workers()
         elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()
@@ -450,7 +516,7 @@ class World:
             loop.files.on_main(_barrier)
 
     def framework_barrier(self, name: str | None = None) -> None:
-        """Serve a framework's barrier, which waits for all workers if the script calls it outside of batches.
+        """Serve a framework's barrier, which waits for all workers if the script calls it.
 
         The framework's own calls guard work that its adapter orders, and a new worker may come to them alone. Those of
         Lightning's Trainer have a `name`.
@@ -480,8 +546,32 @@ class World:
             return True
         return self._meets_real_ranks()
 
+    @property
+    def _is_in_real_batch(self) -> bool:
+        """Whether this is a training's batch, and every rank has a worker that comes to the same place."""
+        loop = self._loop
+        is_real = loop is not None and loop.ranks.are_several and not loop.script.will_put_back
+        return is_real and self.place is Place.BATCH and not main_tasks.is_alone
+
+    @property
+    def has_real_ranks(self) -> bool:
+        """Whether every rank comes to this place in a training, in its own worker or in a replacement."""
+        loop = self._loop
+        return self._is_in_real_batch or (loop is not None and loop.ranks.are_several and self._is_with_others)
+
+    @contextmanager
+    def going_first(self, is_first: bool) -> Iterator[None]:
+        """Let the real ranks that are first run this context before the others begin it."""
+        if not is_first and not self._pass_barrier():
+            self._wait_for_workers()
+        yield
+        if is_first and not self._pass_barrier():
+            self._wait_for_workers()
+
     def _wait_for_workers(self) -> None:
         """Wait for all workers that have not failed, in or after a training, if they all come to this place."""
+        if self._is_in_real_batch:
+            self._in_batch("barrier", None, is_of_script=False)
         if not self._is_with_others:
             return
         if (loop := self._loop) is not None:
@@ -550,8 +640,9 @@ class World:
                 loop.collectives.note_script_call()
             if is_of_script and loop.collectives.were_imitated:
                 self.tell(corrections.REAL_COLLECTIVES)
-            values = self._from_all_ranks(loop, call, value)
-            if loop.collectives.is_between_batches and not loop.script.will_put_back:
+            exchange.check_storable(call, value)
+            values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
+            if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
                 self._review(call, values or [value], is_true=values is not None)
             if values is not None:
                 return values
@@ -561,17 +652,19 @@ class World:
         own_rank = self.rank
         return [value if rank == own_rank else other for rank in range(self.size)]
 
-    def review_call_of_workers(self, name: str) -> None:
-        """Check that the script may use a collective of a sharded model's process group after the job has shrunk.
-
-        That group has only the remaining workers, so the result lacks a rank. Warns or raises NotElastic; see
-        `_review`.
-        """
+    def expect_collective_in_backward(self) -> None:
+        """Keep the workers' group free in this step's backward passes, as a collective may come there."""
         loop = self._loop
-        if loop is None or len(loop.workers.ids) >= self.job_size or loop.status.step_is_abandoned:
-            return
-        if (loop.ranks.sharded.size or loop.ranks.framework.is_on) and self._is_with_others:
-            self._review(_describe_call(name, calling_frame()), (), is_true=False)
+        is_training = loop is not None and loop.status.is_computing and loop.status.open_batch is not None
+        is_training &= self._imitated is None
+        if loop is not None and is_training and loop.engine.computes_alone and not loop.is_catching_up:
+            loop.gradients.open().discard_overlapped()
+
+    def check_gathered_gradients(self) -> None:
+        """Raise NotElastic if the ranks of a model-parallel group would get different gradients from a gather."""
+        if (loop := self._loop) is not None and loop.assignment.partners > 1:
+            reason = "has gradients, which excludes tensor and context parallelism"
+            raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
         """Keep a collective's result from steering the training, as by an early stop, if it lacks a rank.
@@ -592,16 +685,6 @@ class World:
             steering.note_true_values(site, values)
         elif warning := steering.review_stand_in(site, frame, values):
             self.tell(warning)
-
-    def _from_all_ranks(self, loop: Loop, call: str, value: Any) -> list[Any] | None:
-        """Gather a value from the batches of all ranks, with gradients if it is a tensor that needs them."""
-        if isinstance(value, torch.Tensor) and value.requires_grad and torch.is_grad_enabled():
-            if loop.assignment.partners > 1:
-                reason = "has gradients, which excludes tensor and context parallelism"
-                raise NotElastic("a collective", call, reason, "detach its tensor, or train without those")
-            return gather_with_gradients(loop, call, value, self.rank, self.size)
-        exchange.check_storable(call, value)
-        return model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
 
     def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
@@ -654,14 +737,12 @@ def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches:
         yield batch
 
 
-def with_rows_of(own: torch.Tensor, part: torch.Tensor) -> torch.Tensor:
-    """Return another rank's `part` with as many rows as `own`, by repeating or cutting rows.
-
-    An epoch's last batch may be smaller here, as no batch is filled up.
-    """
-    if part.numel() == own.numel() or not (part.dim() and len(part)) or part.shape[1:] != own.shape[1:]:
-        return part
-    return part[torch.arange(len(own), device=part.device) % len(part)]
+def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.Tensor:
+    """Reduce the tensors of the ranks in their order, for the collective `name`; see `reduction_of`."""
+    if reduction not in REDUCTIONS:
+        remedy = f"use one of {', '.join(REDUCTIONS)}"
+        raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
+    return REDUCTIONS[reduction](torch.stack([*parts]))
 
 
 def reduction_of(operation: Any) -> str:
@@ -692,12 +773,6 @@ def is_script_reading(name: str) -> bool:
     return is_of_script(caller.f_globals.get("__name__", ""))
 
 
-def calling_package() -> str | None:
-    """Return the package whose code has called the calling function; None if no frame may be read."""
-    caller = successor.find_caller(2)
-    return None if caller is None else successor.package_of(caller)
-
-
 def _is_framework(frame: FrameType) -> bool:
     return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
 
@@ -718,7 +793,13 @@ def _is_relay(frame: FrameType) -> bool:
 
 def _relays_barrier(frame: FrameType) -> bool:
     """Return whether a frame is a library's barrier function, which only passes its caller's barrier on."""
-    return _is_relay(frame) and frame.f_code.co_name in ("barrier", "wait_for_everyone")
+    return _is_of_group(frame) or (_is_relay(frame) and frame.f_code.co_name in ("barrier", "wait_for_everyone"))
+
+
+def _is_of_group(frame: FrameType) -> bool:
+    """Return whether a frame lies between a call of `torch.distributed.barrier` and the `World`."""
+    is_ours = successor.package_of(frame) == "elaswave" and frame.f_code.co_name.endswith("barrier")
+    return is_ours or frame.f_globals.get("__name__", "").startswith("torch.distributed.")
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

@@ -42,13 +42,14 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector.__init__",
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
-        "lightning.pytorch:Trainer.num_devices",
+        "lightning.fabric:Fabric._validate_launched",
         "lightning.pytorch:Trainer.num_training_batches",
         "lightning.pytorch:Trainer.accumulate_grad_batches",
     ),
     reason=(
         "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. Its loop takes a step for "
-        "one batch, while scripts read the numbers of batches that they have with DDP."
+        "one batch, while scripts read the numbers of batches that they have with DDP. An elastic Fabric needs no "
+        "`launch`."
     ),
     tested="lightning",
     switch=(
@@ -162,16 +163,17 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
     """Let one worker run the block before the others.
 
-    This replaces `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one.
+    This replaces `Fabric.rank_zero_first`, at whose barrier a new worker would wait alone.
     """
     is_elastic = isinstance(fabric.strategy, FabricStrategy)
-    with launched.prepare_once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
+    with launched.main_process_first(fabric, local) if is_elastic else _rank_zero_first(fabric, local):
         yield
 
 
-def num_devices(trainer: Trainer) -> int:
-    """Return the number of devices of a node; scripts multiply it by `num_nodes`."""
-    return launched.world.node_size if isinstance(trainer.strategy, TrainerStrategy) else len(trainer.device_ids)
+def validate_launched(fabric: Fabric) -> None:
+    """Let an elastic Fabric work without `launch`, as it starts no processes."""
+    if not isinstance(fabric.strategy, FabricStrategy):
+        _validate_launched(fabric)
 
 
 def _show_to_script(name: str, for_lightning: Callable[[Trainer], Any]) -> None:
@@ -191,7 +193,8 @@ def _show_to_script(name: str, for_lightning: Callable[[Trainer], Any]) -> None:
 LIGHTNING_CONNECTORS.check()
 _show_to_script("num_training_batches", vars(Trainer)["num_training_batches"].fget)
 _show_to_script("accumulate_grad_batches", lambda trainer: vars(trainer)["accumulate_grad_batches"])
-Trainer.num_devices = property(num_devices)  # type: ignore[method-assign]
+_validate_launched = Fabric._validate_launched
+Fabric._validate_launched = validate_launched  # type: ignore[method-assign]
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
 check_releases(LIGHTNING_INTERNALS, [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)

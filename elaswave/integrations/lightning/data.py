@@ -247,6 +247,7 @@ class Epoch:
             evaluates=validates,
             validates=validates,
             reordered=reordered,
+            as_rank=launched.loading_as_rank,
         )
 
 

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 from weakref import WeakSet
 
@@ -15,14 +16,9 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.lightning.package import (
-    Fabric,
-    SingleDeviceFabricStrategy,
-    _set_sampler_epoch,
-    _update_fabric_loader,
-)
+from elaswave.integrations.lightning.package import Fabric, _set_sampler_epoch, _update_fabric_loader, of_fabric
 from elaswave.integrations.lightning.trainer import device_of, seed_of_lightning
-from elaswave.integrations.lightning.world import InWorld
+from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction
 from elaswave.job import Job
 
 FABRIC_SCHEDULER = Patch(
@@ -59,7 +55,14 @@ class RankShare:
         return world.load_as_rank(self._loader, self._rank) if is_stream else iter(self._loader)
 
 
-class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
+class WithoutSynchronization:
+    """Serves `fabric.no_backward_sync`, which has nothing to turn off in a model without DDP."""
+
+    def no_backward_sync(self, module: Any, enabled: bool) -> AbstractContextManager[None]:
+        return nullcontext()
+
+
+class FabricStrategy(InWorld, of_fabric.DDPStrategy):
     """A strategy that makes Fabric elastic: clipping, optimizers and schedulers wait until a step is complete.
 
     Args:
@@ -72,6 +75,7 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         launched.check_launcher()
         check_script_state(job, is_sharded=False)
         super().__init__(**more)
+        self._backward_sync_control: Any = WithoutSynchronization()
         self.job = launched.hold_job(job, seed_of_lightning())
         self.__training = BatchwiseTraining(
             self.job, accumulate, "fabric.backward", epoch_limit=data_parallel.limit_by_samples, divides_loss=False
@@ -87,7 +91,17 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         self.__update_role()
 
     def __update_role(self) -> None:
-        rank_zero_only.rank = 0 if role.is_main() else 1
+        rank_zero_only.rank = 0 if role.is_main() else world.rank or 1
+
+    def _set_world_ranks(self) -> None:
+        """Name the backend, now that the device is known. The ranks are those of `world`."""
+        name_backend(self)
+
+    def _setup_distributed(self) -> None:
+        """Do nothing, as the process group is there."""
+
+    def teardown(self) -> None:
+        of_fabric.Strategy.teardown(self)
 
     @property
     def is_global_zero(self) -> bool:
@@ -96,6 +110,15 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
 
     def barrier(self, *args: Any, **more: Any) -> None:
         world.framework_barrier()
+
+    def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        return run_reduction(super().all_reduce, tensor, group, reduce_op)
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Return whether all ranks, or any, have decided for something; also on a worker with the data of all."""
+        return bool(
+            self.all_reduce(torch.tensor(int(decision), device=self.root_device), None, "min" if all else "max")
+        )
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         return world.broadcast("fabric.broadcast", obj, src)
@@ -134,7 +157,7 @@ class FabricStrategy(InWorld, SingleDeviceFabricStrategy):
         return module, optimizers, scheduler
 
     @property
-    def distributed_sampler_kwargs(self) -> None:
+    def distributed_sampler_kwargs(self) -> Any:
         """Return None, so that Fabric adds no sampler, and mark the next loader as one to be divided by rank.
 
         Fabric reads this unless the script has said that a loader is not to be divided.

@@ -11,7 +11,6 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.fabric import connector as fabric_connector
     from lightning.fabric import strategies as of_fabric
     from lightning.fabric.accelerators import CPUAccelerator
-    from lightning.fabric.strategies import SingleDeviceStrategy as SingleDeviceFabricStrategy
     from lightning.fabric.strategies.fsdp import _move_torchmetrics_to_device
     from lightning.fabric.utilities.data import _set_sampler_epoch, has_len
     from lightning.fabric.utilities.data import _update_dataloader as _update_fabric_loader
@@ -21,8 +20,7 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.pytorch import strategies as of_trainer
     from lightning.pytorch.callbacks import ProgressBar
     from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
-    from lightning.pytorch.strategies import SingleDeviceStrategy as SingleDeviceTrainerStrategy
-    from lightning.pytorch.trainer.connectors import accelerator_connector
+    from lightning.pytorch.trainer.connectors import accelerator_connector, data_connector
     from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
     from lightning.pytorch.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from lightning.pytorch.utilities.data import _is_dataloader_shuffled, _update_dataloader
@@ -32,7 +30,6 @@ else:
     from lightning_fabric import connector as fabric_connector
     from lightning_fabric import strategies as of_fabric
     from lightning_fabric.accelerators import CPUAccelerator
-    from lightning_fabric.strategies import SingleDeviceStrategy as SingleDeviceFabricStrategy
     from lightning_fabric.strategies.fsdp import _move_torchmetrics_to_device
     from lightning_fabric.utilities.data import _set_sampler_epoch, has_len
     from lightning_fabric.utilities.data import _update_dataloader as _update_fabric_loader
@@ -42,8 +39,7 @@ else:
     from pytorch_lightning import strategies as of_trainer
     from pytorch_lightning.callbacks import ProgressBar
     from pytorch_lightning.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
-    from pytorch_lightning.strategies import SingleDeviceStrategy as SingleDeviceTrainerStrategy
-    from pytorch_lightning.trainer.connectors import accelerator_connector
+    from pytorch_lightning.trainer.connectors import accelerator_connector, data_connector
     from pytorch_lightning.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
     from pytorch_lightning.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from pytorch_lightning.utilities.data import _is_dataloader_shuffled, _update_dataloader
@@ -58,8 +54,6 @@ __all__ = [
     "MisconfigurationException",
     "ProgressBar",
     "RunningStage",
-    "SingleDeviceFabricStrategy",
-    "SingleDeviceTrainerStrategy",
     "TensorBoardLogger",
     "Trainer",
     "TrainerFn",
@@ -74,6 +68,7 @@ __all__ = [
     "_update_fabric_loader",
     "accelerator_connector",
     "callbacks",
+    "data_connector",
     "fabric_connector",
     "has_len",
     "is_overridden",

@@ -40,17 +40,19 @@ from elaswave.integrations.lightning.logs import (
 from elaswave.integrations.lightning.monitors import steering_metrics
 from elaswave.integrations.lightning.package import (
     CPUAccelerator,
-    SingleDeviceTrainerStrategy,
     TrainerFn,
     TrainerStatus,
     callbacks,
+    data_connector,
     has_len,
+    of_trainer,
 )
 from elaswave.integrations.lightning.progress import Progress
 from elaswave.integrations.lightning.ranks import ValidationByRanks
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.validation import divided
-from elaswave.integrations.lightning.world import DividedPrediction, InWorld
+from elaswave.integrations.lightning.world import DividedPrediction, InWorld, name_backend, run_reduction
+from elaswave.integrations.trainer.attributes import replaced
 from elaswave.job import Job
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -59,11 +61,15 @@ from elaswave.script.loop.step import Step
 
 LIGHTNING_LOOPS = Patch(
     name="lightning-loops",
-    replaces=("lightning.fabric.utilities.rank_zero:rank_zero_only.rank",),
+    replaces=(
+        "lightning.fabric.utilities.rank_zero:rank_zero_only.rank",
+        "lightning.pytorch.trainer.connectors.data_connector:_InfiniteBarrier",
+    ),
     reason=(
         "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
         "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
-        "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks."
+        "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks. "
+        "A lock takes the place of the barrier around `prepare_data`."
     ),
     tested="lightning",
     switch=(
@@ -130,7 +136,7 @@ def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
     return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
 
 
-class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
+class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     """A strategy that makes Lightning's Trainer elastic.
 
     Args:
@@ -202,13 +208,21 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
             return role.is_main()
         return role.claim_main_task(do_all_wait=not is_running)
 
-    @property
-    def is_distributed(self) -> bool:
-        """Whether Lightning is to reduce the values of `self.log`, which it does only in a validation by ranks.
+    def set_world_ranks(self) -> None:
+        """Do nothing, as the ranks are those of `world`."""
 
-        Elsewhere the job reduces them, and shares out the batches.
-        """
-        return self.by_ranks.present is not None
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        return {"num_replicas": world.size, "rank": world.claim_rank()}
+
+    def setup_distributed(self) -> None:
+        """Keep Lightning from dividing data by rank, as the job shares out the batches. The process group is there."""
+        name_backend(self)
+        self.trainer._data_connector._requires_distributed_sampler = lambda _: False
+
+    def _setup_model(self, model: Any) -> Any:
+        """Return the model without DDP around it."""
+        return model
 
     @property
     def root_device(self) -> torch.device:
@@ -249,6 +263,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         A sharded model needs all workers for each batch. Programs that name this strategy expect all results.
         """
         is_distributed = self.trainer._accelerator_connector.use_distributed_sampler and world.size > 1
+        is_distributed &= not self.has_one_device
         if is_distributed and launched.unedited_script and launched.is_launcher_hidden() and role.job is None:
             self.__prediction = DividedPrediction()
             self.trainer._data_connector._resolve_sampler = self.__prediction.sampler_for
@@ -289,7 +304,8 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
         with launched.prepare_once(everywhere=not is_per_node) as is_first:
             if is_first:
-                type(connector).prepare_data(connector)
+                with replaced(data_connector, _InfiniteBarrier=nullcontext):
+                    type(connector).prepare_data(connector)
 
     def __log_metrics(self, *args: Any, **more: Any) -> None:
         """Give numbers to the loggers in place of Lightning's call; if the main worker fails, the next one logs."""
@@ -321,7 +337,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
         elif not launched.unedited_script:
             self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
-        super().setup(trainer)
+        of_trainer.Strategy.setup(self, trainer)  # DDP's own would broadcast the weights
 
     def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
         """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
@@ -483,7 +499,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
 
     def free_device(self) -> None:
         """Run Lightning's own teardown, which moves the module to the CPU. The sharded strategy overrides this."""
-        super().teardown()
+        of_trainer.Strategy.teardown(self)
 
     def teardown(self) -> None:
         """Undo the changes to the Trainer, and after `fit` end the job if this strategy has joined it."""
@@ -561,6 +577,7 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
         """Run the backward pass, with the loss scaled down in an epoch's shorter last step, as it is under DDP."""
         factor = data_parallel.share_of_full_step(len(self.__step.batches), self.workers, self.options.accumulate)
+        factor *= not self.runtime.is_in_filler  # its gradients could reach other ranks through its collectives
         return super().backward(closure_loss if factor == 1.0 else closure_loss * factor, *args, **more)
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
@@ -601,10 +618,13 @@ class TrainerStrategy(InWorld, SingleDeviceTrainerStrategy):
     def reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         """Reduce a tensor over the ranks if the script asks, or within a validation by ranks.
 
-        Elsewhere Lightning itself reduces the lengths of loaders, which are the same on all workers.
+        Elsewhere Lightning itself reduces the lengths of loaders and logged values, which are the same on all workers.
         """
         is_reduced = self.by_ranks.present is not None or is_script_calling()
         return self.all_reduce(tensor, group, reduce_op) if is_reduced else tensor
+
+    def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
+        return run_reduction(super().reduce, tensor, group, reduce_op)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         """Return whether all ranks, or any, have decided for something.

@@ -1,5 +1,7 @@
-"""Size, rank and collectives of Lightning's strategies, answered by the job's `World`."""
+"""Lets Lightning's DDP strategies run on the process group of a job's ranks."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -7,8 +9,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface.accelerate_state import answered_by
-from elaswave.integrations.interface.launched import role, world
-from elaswave.integrations.interface.world import reduction_of, with_rows_of
+from elaswave.integrations.interface.launched import default_group, role, world
+from elaswave.integrations.interface.process_group import FrameworkCall, run_collective
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler
 
 
@@ -20,8 +22,11 @@ def claim_global_rank() -> int:
     return world.claim_rank() if role.is_script_asking() else 0
 
 
-class InWorld:
-    """A mixin that gives a strategy the size, ranks and collectives of `world`; put it first among the bases."""
+_AnyStrategy: Any = object  # tells type checkers that the attributes of `InWorld` come from another base
+
+
+class InWorld(_AnyStrategy):
+    """A mixin that gives a DDP strategy the size, ranks and process group of `world`; put it first among the bases."""
 
     world_size: Any = answered_by(lambda: world.size)
     global_rank: Any = answered_by(claim_global_rank)
@@ -29,17 +34,32 @@ class InWorld:
     num_nodes: Any = answered_by(lambda: world.size // world.node_size)
     node_rank: Any = answered_by(lambda: world.rank // world.node_size)
 
-    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        parts = world.gather("all_gather", tensor if sync_grads else tensor.detach())
-        return (
-            tensor if len(parts) == 1 else torch.stack([with_rows_of(tensor, part).to(tensor.device) for part in parts])
-        )
+    @property
+    def parallel_devices(self) -> list[torch.device] | None:
+        """One device for each rank of this node. Each sees its own under the same name."""
+        return None if self.accelerator is None else [self.root_device] * world.node_size
 
-    def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
-        if not isinstance(tensor, torch.Tensor):
-            return tensor
-        reduced = world.reduce("all_reduce", tensor.detach(), reduction_of(reduce_op))
-        return tensor if world.size == 1 else reduced
+    @parallel_devices.setter
+    def parallel_devices(self, _: Any) -> None:
+        """Ignore the devices that Lightning finds in one worker."""
+
+    def _configure_launcher(self) -> None:
+        """Leave the strategy without a launcher, as the agent starts all workers."""
+
+    def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
+        gather = partial(super().all_gather, group=group, sync_grads=sync_grads)
+        return run_collective(world, FrameworkCall("all_gather", has_gradients=sync_grads), gather, tensor)
+
+
+def name_backend(strategy: Any) -> None:
+    """Give the process group the name of the backend that a strategy would have made it with."""
+    strategy._process_group_backend = default_group.name_backend(strategy.root_device, strategy.process_group_backend)
+
+
+def run_reduction(reduce: Callable[..., Any], tensor: Any, group: Any, reduce_op: Any) -> Any:
+    """Run a DDP strategy's own reduction; see `run_collective`."""
+    collective = partial(reduce, group=group, reduce_op=reduce_op or "sum")
+    return run_collective(world, FrameworkCall("all_reduce"), collective, tensor)
 
 
 class DividedPrediction:

@@ -7,14 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from accelerate import PartialState
 from accelerate.utils import DistributedType
 from torch import nn
 
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface.accelerate_state import distributed_type_for_script
 from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.world import is_script_reading
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 from elaswave.integrations.sharding.exports import write_whole_model
 from elaswave.integrations.sharding.variables import show_plugins
@@ -168,4 +169,11 @@ def _of_engine(name: str, model: nn.Module) -> Any:
 
 def show_distributed_type(accelerator: Any) -> None:
     """Make an accelerator's `distributed_type` be `DEEPSPEED` for the script's own code, but not for libraries."""
-    show_plugins(accelerator, distributed_type=distributed_type_for_script(lambda _: DistributedType.DEEPSPEED))
+
+    def read(state: Any) -> DistributedType:
+        return DistributedType.DEEPSPEED if is_script_reading("distributed_type") else PartialState().distributed_type
+
+    def write(state: Any, value: DistributedType) -> None:
+        vars(state)["distributed_type"] = value
+
+    show_plugins(accelerator, distributed_type=property(read, write))

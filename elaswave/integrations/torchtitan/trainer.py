@@ -27,6 +27,7 @@ from torchtitan.trainer import Trainer as PlainTrainer
 from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
+from elaswave.config import Numerics
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
@@ -92,7 +93,7 @@ class Trainer(PlainTrainer):
         self._batches_per_step = recipe.batches_per_step(config, initial_workers())
         self._has_metric_logger = False
         adapted, changes = recipe.adapted(config, workers, initial_workers(), self._runtime.config.training.seed)
-        if job.member.is_exact:
+        if self._runtime.config.training.numerics is not Numerics.FAST:
             changes += use_default_tiles(config)
         if starts_as_main():
             log.info("; ".join(["torchtitan trains elastically", *changes]))

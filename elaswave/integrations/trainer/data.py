@@ -1,13 +1,15 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
+import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.step_size import KEPT_SIZE
 from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
@@ -58,14 +60,17 @@ class EpochData:
         sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
             self.loader, self._data_ranks
         )
+        is_dispatched = args.accelerator_config.dispatch_batches is not False
         return Corrections(
             loader=self.loader,
             dataset_epoch=(lambda epoch: epoch) if sets_epoch else None,
             changes=changes,
             world_changes=world_changes,
             workers=self._workers,
+            streams_of_ranks=() if is_dispatched else data_parallel.streams_of_ranks(self.loader, self._data_ranks),
+            as_rank=partial(loading_as_rank, group_size=self._workers // self._data_ranks),
             evaluates=args.eval_strategy != "no",
-            has_told_mode=world.has_told_mode,
+            has_told_mode=self._workers > 1 and "sentence_transformers" in sys.modules,
         )
 
 

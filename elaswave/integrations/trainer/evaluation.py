@@ -13,6 +13,7 @@ from transformers.trainer_pt_utils import nested_concat
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import copy_to_device, fetch
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
@@ -97,6 +98,21 @@ class RoundLosses(NamedTuple):
         return torch.cat([loss.repeat(count) for loss in self.by_rank])
 
 
+class _HookWithRanks:
+    """A script's hook that sees all ranks if the workers share the rounds. It has the attributes of that hook."""
+
+    def __init__(self, hook: Callable[..., Any], rounds: Rounds) -> None:
+        self.__wrapped__ = hook
+        self.__rounds = rounds
+
+    def __call__(self, *args: Any, **more: Any) -> Any:
+        with world.alone(not self.__rounds.are_shared):
+            return self.__wrapped__(*args, **more)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("__wrapped__"), name)
+
+
 class _Evaluation:
     """One evaluation of a Trainer, computed as a `Round`. `weights` returns the context in which each batch runs."""
 
@@ -129,14 +145,22 @@ class _Evaluation:
         """
         trainer = self._trainer
         undo = mark_attributes(trainer)
-        replacements = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
+        replacements: dict[str, Any] = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
+        if trainer.compute_metrics is not None:
+            replacements["compute_metrics"] = self._with_ranks(trainer.compute_metrics)
+        handler = trainer.callback_handler
+        callbacks = replaced(handler, on_prediction_step=self._with_ranks(handler.on_prediction_step))
         shared = self._rounds.shared_outside(data=self.loader.identity)
         try:
-            with shared, replaced(trainer, **replacements), world.alone():
+            with shared, replaced(trainer, **replacements), callbacks, world.alone():
                 return plain_loop(self.loader)
         except StepAbandoned:
             undo()
             raise
+
+    def _with_ranks(self, hook: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a hook of an unedited script, so that it sees its rank although the Trainer's loop sees none."""
+        return _HookWithRanks(hook, self._rounds) if launched.unedited_script else hook
 
     def _predict_round(self, model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
         """Return the losses, logits and labels of all ranks in the next round. This replaces `prediction_step`."""

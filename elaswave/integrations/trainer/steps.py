@@ -3,12 +3,14 @@
 import copy
 import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
+import transformers.trainer
 
+from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
@@ -17,6 +19,14 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
 from elaswave.script.loop.step import Step
+
+LOGGED_LOSS = Patch(
+    name="logged-loss",
+    replaces=("transformers.trainer:nested_gather",),
+    reason="Every worker has the loss of all ranks already. A mean of its copies would depend on their number.",
+    tested="transformers",
+    switch="Only while an elastic Trainer trains; `ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
+)
 
 
 class StepAbandoned(Exception):
@@ -31,6 +41,12 @@ def leave_if_abandoned(job: Job) -> None:
     """Raise StepAbandoned if the step is abandoned, so that callbacks and files don't get its invalid values."""
     if Runtime(job).step_is_abandoned:
         raise StepAbandoned
+
+
+def without_gather_of_loss() -> AbstractContextManager[None]:
+    """Return a context in which the Trainer logs this worker's sum of losses, which has those of all ranks."""
+    LOGGED_LOSS.check()
+    return replaced(transformers.trainer, nested_gather=lambda loss, *_: loss)
 
 
 class TrainerSteps:
@@ -114,19 +130,20 @@ class TrainerSteps:
     def _without_futile_backward(self) -> Iterator[None]:
         """End a batch before its backward pass, if it is computed only for the values of its collectives.
 
-        TRL gathers metrics in every batch, so a job that lacks a rank would otherwise compute each step twice.
+        TRL gathers metrics in every batch, so a job that lacks a rank would otherwise compute each step twice. A
+        batch that only fills the last round needs its backward pass for the collectives there, but with a loss of 0.
         """
         runtime = self._runtime
-        if not runtime.only_gathers_values:
+        if not (runtime.only_gathers_values or runtime.is_in_filler):
             yield
             return
         accelerator = self._trainer.accelerator
         plain_backward = accelerator.backward
 
-        def backward(*arguments: Any, **options: Any) -> None:
-            if runtime.cut_batch_short():
+        def backward(loss: torch.Tensor, **options: Any) -> None:
+            if runtime.only_gathers_values and runtime.cut_batch_short():
                 raise _CutShort
-            plain_backward(*arguments, **options)
+            plain_backward(loss * 0 if runtime.is_in_filler else loss, **options)
 
         with suppress(_CutShort), replaced(accelerator, backward=backward):
             yield

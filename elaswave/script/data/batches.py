@@ -6,6 +6,7 @@ Every worker reads the whole sampler, which is cheap, but loads only the samples
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager, nullcontext
 from types import ModuleType
 from typing import Any, cast
 
@@ -44,21 +45,30 @@ PARTS_MAX = 16
 ELEMENTS_MAX = 1 << 16
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
 
+AsRank = Callable[[int], AbstractContextManager[Any]]
+"""A function that returns, for a batch's number, the context in which the script sees the rank that gets the batch."""
+
 
 class SeededBatches:
     """Loads a batch, with all generators seeded by its position; each process of a loader has its own copy."""
 
-    def __init__(self, loader: Any, seed: int) -> None:
+    def __init__(self, loader: Any, seed: int, as_rank: AsRank = nullcontext) -> None:
+        self._as_rank = as_rank
         self._dataset = loader.dataset
         self._collate = loader.collate_fn
         self._seed = seed
         self._attribute_generators = list(generators_of([self._dataset]))
         self._other_generators: OwnGenerators | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a loader's process that is no fork, and so has no process group."""
+        return vars(self) | {"_as_rank": nullcontext}
+
     def __getitems__(self, request: Sequence[Any]) -> Any:
         """Load and collate a batch. The request is its position, followed by the indices of its samples."""
         position, *indices = request
-        return self._load_seeded(position, lambda: self._collate(self._samples(indices)))
+        with self._as_rank(position[1]):
+            return self._load_seeded(position, lambda: self._collate(self._samples(indices)))
 
     def probe(self, index: int) -> list[Any]:
         """Load a single sample with seeded generators, for the identity of the data."""
@@ -104,6 +114,7 @@ class Batches:
         reordered: returns for an epoch the loader whose order it has in place of the script's own, if any.
         dataset_epoch: returns for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no
             call.
+        streams_of_ranks: returns for an epoch the part of a stream that each rank reads, if they have their own.
     """
 
     def __init__(
@@ -117,6 +128,8 @@ class Batches:
         keeps_loader_order: bool = False,
         reordered: Callable[[int], Any | None] = lambda epoch: None,
         dataset_epoch: Callable[[int], int | None] = lambda epoch: epoch,
+        streams_of_ranks: Callable[[int], Sequence[Any]] = lambda epoch: (),
+        as_rank: AsRank = nullcontext,
     ) -> None:
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
@@ -134,6 +147,8 @@ class Batches:
         self._upcoming = upcoming
         self._reordered = reordered
         self._dataset_epoch = dataset_epoch
+        self._as_rank = as_rank
+        self._streams_of_ranks = streams_of_ranks
         self._begun_epoch = -1
         self._order: Order | None = None
         self._has_stored_order = False
@@ -159,13 +174,18 @@ class Batches:
             return loader.dataset
         per_step = self._per_step
         if self._ends_with_data:
-            return WholeStream(loader, self._seed, per_step, self._begin_pass)
+            return WholeStream(loader, self._seed, per_step, self._begin_pass, by_ranks=self._reader_by_ranks)
         num_lanes = streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
         if num_lanes and self._prefers_lanes:
             return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
         is_interleaved = self._keeps_loader_order and can_interleave(loader)
         resumable = InterleavedLoader(loader, self._seed) if is_interleaved else None
-        return WholeStream(loader, self._seed, per_step, self._begin_pass, resumable)
+        return WholeStream(loader, self._seed, per_step, self._begin_pass, resumable, self._reader_by_ranks)
+
+    def _reader_by_ranks(self, epoch: int) -> InterleavedLoader | None:
+        """Return a reader in which the ranks take turns with the batches of their own streams, if they have such."""
+        streams = self._streams_of_ranks(epoch)
+        return InterleavedLoader(self._loader, self._seed, streams) if streams else None
 
     def begin_epoch(self, epoch: int) -> None:
         """Call the `set_epoch` of a data set with indices, once for an epoch, if it is to be called.
@@ -276,7 +296,7 @@ class Batches:
         if self.stream:
             return self.stream.get(position)
         if self._prefetcher is None:
-            data = SeededBatches(self._loader, self._seed)
+            data = SeededBatches(self._loader, self._seed, self._as_rank)
             self._prefetcher = Prefetcher(
                 self._loader, data, self._upcoming_in_order, self._request_for, self._needs_new_processes
             )
@@ -285,7 +305,7 @@ class Batches:
     def get_without_processes(self, position: BatchPosition) -> Any:
         """Return one batch, without leaving processes of the loader behind."""
         if not self.stream:
-            return SeededBatches(self._loader, self._seed).__getitems__(self._request_for(position))
+            return SeededBatches(self._loader, self._seed, self._as_rank).__getitems__(self._request_for(position))
         batch = self.stream.get(position)
         self.stream.close()
         return batch
@@ -328,6 +348,8 @@ class Batches:
         if state.get("order"):
             self._order = Order.from_stored(state["order"])
         bookmarks = state.get("stream", [])
+        if isinstance(self.stream, WholeStream) and self._streams_of_ranks(ENDLESS):
+            self.stream.close()  # the run may have the order of an earlier release
         if not self.stream or bookmarks is None:
             return
         if isinstance(self._loader.dataset, streams.Stream):  # of an integration

@@ -2,7 +2,7 @@
 
 import itertools
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
@@ -35,14 +35,20 @@ class InterleavedLoader:
 
     As in a DataLoader, each process reads some shards, and gives one batch in every round until they have ended.
 
+    Args:
+        streams_of_ranks: each rank's own part of the stream. The ranks then take turns with the batches that their
+            loaders would yield. One process reads for all of them, so their number doesn't grow with the ranks.
+
     Attributes:
         passes: number of the pass that begins next.
     """
 
-    def __init__(self, loader: DataLoader, seed: int) -> None:
+    def __init__(self, loader: DataLoader, seed: int, streams_of_ranks: Sequence[Any] = ()) -> None:
         self._loader = loader
         self._seed = seed
-        self._num_lanes = max(1, loader.num_workers)
+        self._streams = streams_of_ranks or [loader.dataset]
+        self._num_processes = max(1, loader.num_workers)
+        self._num_lanes = self._num_processes * len(self._streams)
         self.passes = 0
         self._snapshot = Snapshot()
         self._batches_given = 0  # of the present pass
@@ -66,23 +72,23 @@ class InterleavedLoader:
             self._snapshot = Snapshot()
             self._batches_given = 0
         self._is_resumed = False
-        return self._read(self.passes, self._snapshot)
+        whole: Any = self._loader.dataset  # it has got the framework's `set_epoch`, which the ranks' parts need
+        return self._read(whole.epoch if len(self._streams) > 1 else self.passes, self._snapshot)
 
     def _read(self, epoch: int, start: Snapshot) -> Iterator[Any]:
         """Yield the batches of a pass that were not given yet, from each process in turn, reading on from `start`.
 
         After each round in which all processes tell their states, these become the snapshot to resume from.
         """
-        reader = ProcessReader(self._loader, self._seed, self._num_lanes)
+        reader = ProcessReader(self._loader, self._seed, self._streams)
         reader.bookmarks = {str(index): [[epoch, *state]] for index, state in enumerate(start.lanes)}
         batches_read = start.batches
         with closing(Prefetcher(self._loader, reader, _turns_after)) as prefetcher:
             for rounds in itertools.count(start.rounds + 1):
-                states = []
+                states = [None] * self._num_lanes
                 batches_before = batches_read
-                for turn in range((rounds - 1) * self._num_lanes, rounds * self._num_lanes):
-                    batches, state, _ = prefetcher.get((epoch, turn))
-                    states.append(state)
+                for index, (batches, state, _) in self._read_round(prefetcher, epoch, rounds - 1):
+                    states[index] = state
                     batches_read += len(batches)
                     if batches_read > self._batches_given:
                         self._batches_given = batches_read
@@ -91,6 +97,12 @@ class InterleavedLoader:
                     return
                 if all(states):
                     self._snapshot = Snapshot(rounds, batches_read, states)
+
+    def _read_round(self, prefetcher: Prefetcher, epoch: int, number: int) -> Iterable[tuple[int, Any]]:
+        """Return each lane's index and result in a round: the first process's for all ranks, then the next one's."""
+        first = number * self._num_lanes
+        results = ((index, prefetcher.get((epoch, first + index))) for index in range(self._num_lanes))
+        return results if len(self._streams) == 1 else sorted(results, key=lambda pair: pair[0] % self._num_processes)
 
 
 def _turns_after(position: BatchPosition) -> Iterator[BatchPosition]:
@@ -113,7 +125,14 @@ class ProcessLane(Lane):
 class ProcessReader(LaneReader):
     """A lane reader that gives a list with one batch, or an empty list when the process has no more."""
 
-    lane_type = ProcessLane
+    def __init__(self, loader: DataLoader, seed: int, streams: Sequence[Any]) -> None:
+        self._streams = streams
+        self._num_processes = max(1, loader.num_workers)
+        super().__init__(loader, seed, self._num_processes * len(streams))
+
+    def _new_lane(self, index: int, epoch: int, state: Sequence[Any] | None) -> Lane:
+        rank, process = divmod(index, self._num_processes)
+        return ProcessLane(self._streams[rank], process, self._num_processes, epoch, state)
 
     def _batch_of(self, samples: list[Any]) -> list[Any]:
         return [super()._batch_of(samples)] if samples else []

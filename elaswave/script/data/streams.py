@@ -306,7 +306,7 @@ class Lane:
         self.batches_read, self.passes, self._reads_all_shards, text = state or (0, epoch, lanes == 1, None)
         self._maps_batches = any(getattr(part, "batched", False) for part in _parts(data))
         self._has_samples = text is not None
-        self._resumes_exactly = True
+        self._resumes_exactly = count_lanes(data, 1) > 0
         self._has_ended = text == ENDED
         self._begin_pass(states.from_text(text) if text and not self._has_ended else None)
 
@@ -363,7 +363,6 @@ class LaneReader:
     """
 
     bookmarks: dict[str, list[Any]]
-    lane_type = Lane
 
     def __init__(self, loader: Any, seed: int, lanes: int) -> None:
         self._data = loader.dataset
@@ -405,8 +404,11 @@ class LaneReader:
         for its_epoch, batches_read, *rest in self.bookmarks.get(str(index), []):
             if its_epoch == epoch and batches_read <= batches_before:
                 state = [batches_read, *rest]
-        self._open_lanes[index] = self.lane_type(self._data, index, self._num_lanes, epoch, state)
+        self._open_lanes[index] = self._new_lane(index, epoch, state)
         return self._open_lanes[index]
+
+    def _new_lane(self, index: int, epoch: int, state: Sequence[Any] | None) -> Lane:
+        return Lane(self._data, index, self._num_lanes, epoch, state)
 
     def _own_generators(self) -> OwnGenerators:
         """Return the random generators of the script's functions. The stream's own generators belong to its state."""
@@ -428,10 +430,17 @@ class WholeStream(Stream):
     Args:
         set_epoch: called with the number of a pass before it begins.
         resumable: a reader with the loader's batches and a state, to be read in place of the loader.
+        by_ranks: returns for an epoch a further such reader, if the ranks have their own parts of the stream then.
     """
 
     def __init__(
-        self, loader: Any, seed: int, per_step: int, set_epoch: Callable[[int], None], resumable: Any = None
+        self,
+        loader: Any,
+        seed: int,
+        per_step: int,
+        set_epoch: Callable[[int], None],
+        resumable: Any = None,
+        by_ranks: Callable[[int], Any] = lambda epoch: None,
     ) -> None:
         super().__init__()
         self._data = loader.dataset
@@ -442,6 +451,8 @@ class WholeStream(Stream):
         if _has_state(loader) and is_resumable(self._data):
             self._seeded_data = SeededSamples(self._data, seed)
         self._loader: Any = resumable or _with_data(loader, self._seeded_data or self._data)
+        self._undivided = self._loader, self._seeded_data
+        self._by_ranks = by_ranks
         self._epoch = -1
         self._batches_read = 0
         self._passes = 0
@@ -500,6 +511,8 @@ class WholeStream(Stream):
         self._batches = {}
         self._has_ended = False
         self._loaded = iter(())
+        reader = self._by_ranks(epoch)
+        self._loader, self._seeded_data = self._undivided if reader is None else (reader, reader)
         for its_epoch, batches_read, passes, state in reversed(self.bookmarks):
             if self._seeded_data is not None and its_epoch == epoch and batches_read <= number:
                 self._loader.load_state_dict(states.from_text(state))

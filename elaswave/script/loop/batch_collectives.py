@@ -207,9 +207,9 @@ class BatchCollectives:
         return attempt.gather(name, value)
 
     @property
-    def counts(self) -> bool:
-        """Whether the present batch is a part of the step, and doesn't only fill its last round."""
-        return self._batch is not None and self._batch.number in self._loop.assignment.all_batches
+    def is_in_filler(self) -> bool:
+        """Whether the present batch is no part of the step, and only fills its last round."""
+        return self._batch is not None and self._batch.number not in self._loop.assignment.all_batches
 
     def _known(self, place: Place) -> Knowledge:
         return self._knowledge.get(place, Knowledge())

@@ -5,6 +5,7 @@ or repeated, and one line tells what is different from now on.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,6 +15,7 @@ from elaswave.config import ENDLESS
 
 KEY = "corrected"  # in a state or a position: its first epoch with the framework's order
 SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framework's calls of the data set's `set_epoch`
+SHARDS_KEY = "shards_from"  # there, too: its first epoch in which each rank reads its own shards of a stream
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
@@ -26,7 +28,8 @@ PARALLEL_MODE = 8  # the one in which the arguments of a Trainer say that it is 
 VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validation, and has its say in callbacks
 BARRIERS = 10  # the one in which a framework's barrier waits wherever the script calls it outside of batches
 STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
-NEWEST = STAND_INS
+PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
+NEWEST = PROCESS_GROUP
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -38,6 +41,10 @@ ZERO_CHANGES = (
 )
 CALLS_SET_EPOCH = "the data set's set_epoch is called, beginning with the next whole epoch"
 LEAVES_SET_EPOCH = "the stream's set_epoch is left to the script, beginning with the next whole epoch"
+READS_OWN_SHARDS = (
+    "each rank reads its own shards of the stream, beginning with the next whole epoch. A Trainer's stream has no "
+    "epochs, so that run keeps its order"
+)
 REAL_COLLECTIVES = (
     "the checkpoint is of an earlier release; from here on, as under torchrun, a collective in a batch returns the "
     "values of all ranks. If the loss uses them, later steps differ from what that release would have trained"
@@ -71,8 +78,10 @@ class Corrections:
         validates: the evaluation is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
         ranks: the number of ranks to which the batches belong, each of which adds up its own gradients as floats; 0 if
             they belong to none.
-        has_told_mode: the script, or a library of it, has read the `parallel_mode` of a Trainer with several ranks.
+        has_told_mode: the script uses sentence-transformers, which reads a Trainer's `parallel_mode`.
         reordered: returns for a seed a loader whose sampler replaces the script's; only its order is used.
+        streams_of_ranks: the part of the loader's stream that each rank reads; empty if they take turns in all of it.
+        as_rank: returns for a batch's number the context in which the batch is loaded.
     """
 
     loader: DataLoader | None = None
@@ -87,6 +96,8 @@ class Corrections:
     ranks: int = 0
     has_told_mode: bool = False
     reordered: Callable[[int], DataLoader] | None = None
+    streams_of_ranks: Sequence[Any] = ()
+    as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
         """Return the warning that tells a run resumed from an earlier release what is trained differently from here on.
@@ -111,6 +122,8 @@ class Corrections:
             changes += self.rank_changes
         if revision < PARALLEL_MODE and self.has_told_mode:
             changes.append(TELLS_MODE)
+        if revision < PROCESS_GROUP and self.streams_of_ranks:
+            changes.append(READS_OWN_SHARDS)
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
@@ -132,12 +145,13 @@ class Corrections:
         return [CALLS_SET_EPOCH if is_called else LEAVES_SET_EPOCH]
 
 
-def marks(first_epoch: int, first_set_epoch: int = 0) -> dict[str, int]:
+def marks(first_epoch: int, first_set_epoch: int = 0, first_epoch_by_shards: int = 0) -> dict[str, int]:
     """Return the entries by which a later release tells under which rules a state or position was trained.
 
-    The arguments are the first epochs with the framework's data order, and with its calls of `set_epoch`.
+    The arguments are the first epochs with the framework's data order, with its calls of `set_epoch`, and with its
+    division of a stream.
     """
-    return {KEY: first_epoch, SET_EPOCH_KEY: first_set_epoch, REVISION_KEY: NEWEST}
+    return {KEY: first_epoch, SET_EPOCH_KEY: first_set_epoch, SHARDS_KEY: first_epoch_by_shards, REVISION_KEY: NEWEST}
 
 
 def revision_of(saved: Mapping[str, Any]) -> int:

@@ -3,8 +3,8 @@
 import math
 import sys
 from collections import abc
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from types import FrameType
@@ -42,7 +42,7 @@ from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.carried_gradients import CarriedGradients
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
-from elaswave.script.loop.corrections import SET_EPOCH_KEY, Corrections
+from elaswave.script.loop.corrections import SET_EPOCH_KEY, SHARDS_KEY, Corrections
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
@@ -448,6 +448,8 @@ class Loop:
             keeps_loader_order=loader is self.corrections.loader,
             reordered=self._reordered_loader,
             dataset_epoch=self._dataset_epoch,
+            streams_of_ranks=self._streams_of_ranks,
+            as_rank=self.corrections.as_rank if loader is self.corrections.loader else nullcontext,
         )
         bookmark.attach(loader, partial(position_for_script, self))
         kept = self.kept
@@ -550,6 +552,7 @@ class Loop:
             "step": self.member.step,
             "seeds": [self.cursor.seed, self.cursor.script_seed],
             SET_EPOCH_KEY: self.cursor.first_set_epoch,
+            SHARDS_KEY: self.cursor.first_epoch_by_shards,
             "older": self.replay.encode(older_values),
         }
 
@@ -572,7 +575,9 @@ class Loop:
         if self.status.is_founder and position is None:
             self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
-        self.move_to(last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0)
+        self.move_to(
+            last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0, first_epoch_by_shards=0
+        )
         if self.workers.loop_index < self.status.index:
             self.workers.loop_index = self.status.index
             self.engine.share_newly_kept()
@@ -762,6 +767,11 @@ class Loop:
         """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
         reordered = self.corrections.reordered
         return reordered(self.data_seed) if reordered and epoch >= self.cursor.first_corrected_epoch else None
+
+    def _streams_of_ranks(self, epoch: int) -> Sequence[Any]:
+        """Return the part of the stream that each rank reads in an epoch; none if they take turns in all of it."""
+        applies = self.batches.loader is self.corrections.loader and epoch >= self.cursor.first_epoch_by_shards
+        return self.corrections.streams_of_ranks if applies else ()
 
     def _dataset_epoch(self, epoch: int) -> int | None:
         """Return what the data set's `set_epoch` gets for an epoch, or None for no call; see `Batches`.

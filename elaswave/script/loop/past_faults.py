@@ -8,7 +8,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from elaswave.script.loop.corrections import BARRIERS, SET_EPOCH, STAND_INS, VALIDATIONS
+from elaswave.script.loop.corrections import BARRIERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
 
 
 class Trait(Enum):
@@ -28,6 +28,7 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("reductions in place or with gradients, and a collator's rank", PROCESS_GROUP, Trait.FRAMEWORK),
     Fault("decisions by a collective while a rank had no worker", STAND_INS, Trait.FRAMEWORK),
     Fault("values read from gradients or weights in the step of a failure", STAND_INS, Trait.SCRIPT_LOOP),
     Fault(

@@ -57,7 +57,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "place": step._next_batch if step and is_computed else loop.cursor.next_batch,
         "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
-        **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
+        **corrections.marks(*loop.cursor.first_epochs),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
     }

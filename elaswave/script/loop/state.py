@@ -41,7 +41,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "before": loop.cursor.steps_before,
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
-        **corrections.marks(loop.cursor.first_corrected_epoch, loop.cursor.first_set_epoch),
+        **corrections.marks(*loop.cursor.first_epochs),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
@@ -80,6 +80,7 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
         loop.member.step,
         first_corrected_epoch=corrections.first_corrected_epoch(saved),
         first_set_epoch=corrections.first_corrected_epoch(saved, corrections.SET_EPOCH_KEY),
+        first_epoch_by_shards=corrections.first_corrected_epoch(saved, corrections.SHARDS_KEY),
     )
     if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, has_zero=loop.has_zero)):
         worker_log.warning(notice)

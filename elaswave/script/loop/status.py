@@ -20,6 +20,12 @@ class Cursor:
     next_batch: BatchPosition | None = None  # the first one of the next step; None until the loop has begun
     first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
     first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
+    first_epoch_by_shards: int = 0  # the same, for the division of a stream among the ranks
+
+    @property
+    def first_epochs(self) -> tuple[int, int, int]:
+        """The arguments of `corrections.marks`."""
+        return self.first_corrected_epoch, self.first_set_epoch, self.first_epoch_by_shards
 
 
 class LoopStatus:

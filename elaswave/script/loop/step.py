@@ -137,8 +137,11 @@ class Step(SharedBatches):
         """Put back the gradients of the rank's earlier batches, and return the factor for this batch's loss.
 
         The backward pass then adds to them. The factor is 1 unless the batch's rank has several batches in the step.
+        It is 0 for a filler, whose gradients could reach other ranks through its collectives.
         """
         loop = self._loop
+        if loop.collectives.has_called and loop.collectives.is_in_filler:
+            return 0.0
         size = loop.ranks.size
         if not (size and loop.status.is_computing and loop.assignment.counts) or loop.replay.is_on:
             return 1.0

@@ -16,7 +16,7 @@ from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
-from elaswave.script.loop.corrections import SET_EPOCH_KEY
+from elaswave.script.loop.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps
@@ -130,7 +130,11 @@ class ReplayedSteps:
         loop.status.index = beginning["index"]
         seed, script_seed = beginning["seeds"]
         loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
-        loop.move_to(beginning["step"], first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS))
+        loop.move_to(
+            beginning["step"],
+            first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS),
+            first_epoch_by_shards=beginning.get(SHARDS_KEY, ENDLESS),
+        )
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
         return True
 

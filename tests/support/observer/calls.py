@@ -162,6 +162,8 @@ def call(owner, label, name, make_options):
             result = entered
     elif ROLE.search(name):
         result = result()
+    if name == "reduce" and given.get("dst", recorder.rank) != recorder.rank:
+        return {}  # torch defines the result only for the destination
     outcome = {"result": described(result), "arguments": described(list(given.values()))}
     if has_gradient and "all_" in name:
         total = sum(part.sum() for part in result) * (1 + recorder.rank)

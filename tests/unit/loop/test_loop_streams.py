@@ -1,6 +1,6 @@
 """Streams are read on from a state with the same bits, and by each worker only where its batches are from."""
 
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise, zip_longest
 
 import pytest
 import torch
@@ -145,9 +145,9 @@ def read_files(files):
         yield from ({"a": number} for number in numbers)
 
 
-def read_as_framework(loader, numbers, bookmarks=None):
+def read_as_framework(loader, numbers, bookmarks=None, **options):
     """Some batches as lists, and the bookmarks after them, with one batch in a step."""
-    batches = Batches(loader, 7, ahead, keeps_loader_order=True)
+    batches = Batches(loader, 7, ahead, keeps_loader_order=True, **options)
     batches.resume({"stream": bookmarks})
     read = []
     for number in numbers:
@@ -178,6 +178,33 @@ def test_a_framework_gets_the_batches_of_its_loader_also_from_any_bookmark(sizes
     read, bookmarks = [], []
     for start in range(0, len(expected), 11):
         more, bookmarks = read_as_framework(loader, range(start, start + 11), bookmarks)
+        read += more
+    assert read[: len(expected)] == expected
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+@pytest.mark.parametrize(
+    ("sizes", "processes", "is_shuffled"),
+    [((41, 5, 6, 20), 0, False), ((12,) * 6, 0, True), ((20,) * 6, 2, False), slow((12,) * 6, 2, True)],
+)
+def test_each_rank_gets_the_batches_of_accelerates_loader_also_from_any_bookmark(sizes, processes, is_shuffled):
+    from accelerate.data_loader import prepare_data_loader
+
+    from elaswave.integrations.interface.data_parallel import streams_of_ranks
+
+    stream = in_files(*sizes)
+    if is_shuffled:
+        stream = stream.shuffle(seed=1, buffer_size=5, max_buffer_input_shards=1)
+    loader = DataLoader(stream, 2, num_workers=processes)
+    of_ranks = [prepare_data_loader(loader, num_processes=3, process_index=rank) for rank in range(3)]
+    in_turns = chain.from_iterable(batches for _ in range(2) for batches in zip_longest(*of_ranks))
+    expected = [{"a": batch["a"].tolist()} for batch in in_turns if batch]
+    streams = streams_of_ranks(loader, 3)
+    read, bookmarks = [], []
+    for start in range(0, len(expected), 29):
+        more, bookmarks = read_as_framework(
+            loader, range(start, start + 29), bookmarks, streams_of_ranks=lambda _: streams
+        )
         read += more
     assert read[: len(expected)] == expected
 

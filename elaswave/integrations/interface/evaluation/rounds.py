@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from elaswave.errors import NotElastic, PeerLost
 from elaswave.integrations.interface import model_parallel
 from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.world import ImitatedRank
 from elaswave.job import Job, loop_of
 from elaswave.run.events import StepPart
@@ -94,6 +94,11 @@ class Rounds:
         return self._seed
 
     @property
+    def are_shared(self) -> bool:
+        """Whether all workers go through these rounds together, so that they can meet between two of them."""
+        return self._loop is not None or self._outside.are_real
+
+    @property
     def own_rank(self) -> int:
         """This worker's own rank. Only the side effects of that rank's batches are kept."""
         return (self._outside.rank if self._loop is None else self._loop.assignment.turn) % self.ranks
@@ -119,7 +124,8 @@ class Rounds:
             with world.alone(), rng.restoring(rng.GLOBAL_GENERATORS):
                 return batches.get((0, number))
 
-        with closing(Batches(loader, self._seed, upcoming)) as batches:
+        as_rank = partial(loading_as_rank, group_size=self._partners)
+        with closing(Batches(loader, self._seed, upcoming, as_rank=as_rank)) as batches:
             yield load
 
     # -- a round -----------------------------------------------------------------------------------------------

@@ -113,11 +113,14 @@ class BatchwiseTraining:
     Attributes:
         is_training: whether the script is in a training loop.
         is_step_complete: whether the last backward pass has completed a step, so that optimizers may use the gradients.
+        held: objects of the framework that count as variables of the rank from the next loop on.
         around_loop: returns the context in which a loop over a prepared loader runs.
         sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
         dealt_out: given a loader and the world size, returns a loader with the batches of all ranks in turn; None if
             these are the loader's own batches.
         share_of: given a loader, a rank and the world size, returns the framework's loader of that rank, if it has one.
+        streams_of_ranks: given a loader and the world size, returns each rank's own stream, if they have such.
+        present_round: the index that the present batch has in its rank's epoch.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
 
@@ -132,6 +135,7 @@ class BatchwiseTraining:
         fallback_seed: int = 0,
         group_size: int = 1,
     ) -> None:
+        world.has_script_loop = True
         self.job = job
         self.group_size = group_size
         self._size = step_size.StepSize(accumulate)
@@ -143,12 +147,14 @@ class BatchwiseTraining:
         self._divides_loss = divides_loss
         self._fallback_seed = fallback_seed
         self.modules: list[torch.nn.Module] = []
+        self.held = list[Any]()
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
         self.around_loop: Callable[[Loader], AbstractContextManager[Any]] = nullcontext
         self.sets_epoch: Callable[[DataLoader, int], bool] = data_parallel.accelerate_sets_epoch
         self.share_of: ShareOf = lambda loader, rank, ranks: None
         self.dealt_out: Callable[[DataLoader, int], DataLoader | None] = lambda loader, workers: None
+        self.streams_of_ranks: Callable[[DataLoader, int], list[Any]] = lambda loader, ranks: []
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
         self._is_behind_batches = False  # of a step, whose gradients the script has now
@@ -157,7 +163,7 @@ class BatchwiseTraining:
         self._has_entered = False
         self._has_trained = False
         self._epochs_begun = 0
-        self._present_round = 0
+        self.present_round = 0
         self._resumed_state: dict[str, Any] | None = None
         self.is_training = False
         self._awaits_backward = False
@@ -246,8 +252,8 @@ class BatchwiseTraining:
         script_loop = ScriptLoop(next(frames_above(0)), left_loop)
         for batch in epoch:
             if self._step is not None:
-                self._present_round = self._batches_before(self._step)
-                script_loop.begin_batch(next(frames_above(0)), self._present_round - skipped)
+                self.present_round = self._batches_before(self._step)
+                script_loop.begin_batch(next(frames_above(0)), self.present_round - skipped)
                 loop_of(self.job).ranks.sharded.feeding_ids = script_loop.feeding_ids
             self._script_loop = script_loop
             try:
@@ -288,7 +294,12 @@ class BatchwiseTraining:
         step = self._step
         if step is None or not step.ends_epoch:
             return False
-        return self.is_step_complete or self._present_round == step.batches[-1] // self.data_ranks
+        return self.is_step_complete or self.present_round == step.batches[-1] // self.data_ranks
+
+    @property
+    def is_in_last_round_of_step(self) -> bool:
+        """Whether the present batch is the last one of its rank in the step."""
+        return self._step is not None and self.present_round == self._step.batches[-1] // self.data_ranks
 
     def _batches_before(self, step: Step) -> int:
         """Return how many batches of the epoch each worker has before the current one, if no worker is missing."""
@@ -320,6 +331,8 @@ class BatchwiseTraining:
             bookmark.resume(loader, start)
         self._epochs_begun = epoch + 1
         loop.script.visible_every = workers
+        loop.script.note_held(self.held)
+        self.held = []
         loop.may_run_ahead = False  # the script's own loop can't go back by a step
         limit = self._epoch_limit(loader, workers)
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
@@ -337,6 +350,8 @@ class BatchwiseTraining:
             and any(other.is_stream or not loop.engine.computes_alone for other in others),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
             reordered=None if dealt is None else lambda _: dealt,
+            streams_of_ranks=self.streams_of_ranks(loader, workers),
+            as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
             ranks=workers if loop.engine.computes_alone else 0,
         )
         loop.carried_gradients.hide()

@@ -1,0 +1,167 @@
+"""Makes the group of a script's ranks torch's default process group.
+
+A sharded model has a second group, that of the present workers. torch stores that one, and shows it only to the code
+which divides a model among processes. Without such a model that code finds no group, so a script with its own DDP or
+`ZeroRedundancyOptimizer` falls back.
+"""
+
+import inspect
+import itertools
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from elaswave.base.patches import Patch
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
+from elaswave.integrations.interface.world import Place, World
+from elaswave.launch.worker.import_hooks import replace_everywhere
+from elaswave.links.process_group import ElasticProcessGroup
+
+DEFAULT_GROUP = Patch(
+    name="default-group",
+    replaces=(
+        "torch.distributed.distributed_c10d:_World.default_pg",
+        "torch.distributed:is_initialized",
+        "torch.distributed:get_rank",
+        "torch.distributed:destroy_process_group",
+        "torch.distributed:all_gather_object",
+        "torch.distributed:gather_object",
+        "torch.distributed:broadcast_object_list",
+        "torch.distributed:scatter_object_list",
+    ),
+    reads=("torch.distributed.distributed_c10d:{_world, _register_process_group}",),
+    reason=(
+        "The default group has the script's ranks, and outlasts a training. A group of a device mesh tells its own "
+        "rank. A worker that has all batches of an evaluation sees no group. torch would unpickle objects, which come "
+        "from peers and checkpoints."
+    ),
+    tested="torch",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
+PICKLING = ("all_gather_object", "gather_object", "broadcast_object_list", "scatter_object_list")
+
+
+class NoStore(dist.Store):
+    """The store of the ranks' group. They share none, so a backend that looked for its peers there would hang."""
+
+    def _refuse(self, *_: Any) -> NoReturn:
+        raise NotElastic("torch.distributed", "a further backend", *OWN_GROUP_REFUSAL)
+
+    set = get = add = wait = check = compare_set = clone = _refuse  # type: ignore[assignment]
+
+
+class DefaultGroup:
+    """Decides which group is the default one for the code that asks.
+
+    `has_framework` returns whether a framework trains in the present job, and not a loop of the script's own.
+    """
+
+    def __init__(self, world: World, has_framework: Callable[[], bool]) -> None:
+        self._world = world
+        self._has_framework = has_framework
+        self._stored: Any = vars(c10d._World)["default_pg"]
+        self._store = NoStore()
+        self._numbers = itertools.count()
+        self._backend = "gloo"
+        self._of_ranks: RankGroup | None = None
+
+    def install(self) -> None:
+        DEFAULT_GROUP.check()
+        self._of_ranks = RankGroup(self._world, self._of_workers)
+        is_initialized = c10d.is_initialized
+        replacements = {id(getattr(dist, name)): self._without_pickle(getattr(dist, name)) for name in PICKLING}
+        replacements[id(is_initialized)] = wraps(is_initialized)(lambda: self._is_initialized())
+        replacements[id(c10d.get_rank)] = _asking_group(c10d.get_rank)
+        replacements[id(c10d.destroy_process_group)] = self._keeping_ranks(c10d.destroy_process_group)
+        replace_everywhere(replacements)
+        c10d.is_initialized = is_initialized  # torch's collectives work wherever there is a group
+        c10d._World.default_pg = self._stored.getter(lambda _: self._choose())
+
+    def name_backend(self, device: torch.device, asked: str | None = None) -> str:
+        """Let the group call itself as the backend that the framework would take, and return that name."""
+        self._backend = asked or dist.Backend.default_device_backend_map.get(device.type, "gloo")
+        if self._of_ranks is not None:
+            self._describe(self._of_ranks)
+        return self._backend
+
+    def _of_workers(self) -> dist.ProcessGroup | None:
+        return self._stored.fget(c10d._world)
+
+    def _choose(self) -> Any:
+        """Return the default group for the code that is using `torch.distributed` now."""
+        stored = self._of_workers()
+        if asking_parallelism() or self._world.is_in_child:
+            return stored
+        is_of_framework = isinstance(stored, ElasticProcessGroup) and self._has_framework()
+        if stored is not None and (not is_of_framework or self._world.place is Place.ALONE):
+            return stored
+        group = self._of_ranks
+        assert group is not None
+        if group not in c10d._world.pg_names:  # torch forgets all groups whenever a sharded model gets other workers
+            for forgotten in (group, *group.subgroups):
+                self._register(forgotten)
+        return group
+
+    def _register(self, group: RankGroup) -> None:
+        """Enter a group into torch's tables, as `init_process_group` would."""
+        name: Any = f"ranks-{next(self._numbers)}"
+        self._describe(group)
+        c10d._world.pg_names[group] = name
+        c10d._world.pg_to_tag[group] = f"ptd:{name}"
+        c10d._world.tags_to_pg[f"ptd:{name}"] = [group]
+        c10d._register_process_group(name, group)
+
+    def _describe(self, group: RankGroup) -> None:
+        backend = dist.Backend(self._backend)
+        c10d._world.pg_map[group] = backend, self._store
+        c10d._world.pg_backend_config[group] = str(c10d.BackendConfig(backend))
+        c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(group.members)}
+
+    def _is_initialized(self) -> bool:
+        """Return whether there is a default group. A worker that has the data of all ranks needs none."""
+        group = self._choose()
+        if group is not self._of_ranks:
+            return group is not None
+        return self._world.has_other_ranks or present.call is not None
+
+    def _keeping_ranks(self, destroy: Callable[[Any], None]) -> Callable[..., None]:
+        """Return a `destroy_process_group` that leaves the group of all ranks, which a further training needs."""
+
+        @wraps(destroy)
+        def destroy_process_group(group: Any = None) -> None:
+            assert self._of_ranks is not None
+            if (group or self._choose()) is self._of_ranks:
+                return
+            destroy(group)
+            if group in self._of_ranks.subgroups:
+                self._of_ranks.subgroups.remove(group)
+
+        return destroy_process_group
+
+    def _without_pickle(self, plain: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a collective for objects that lets a group of ranks encode them itself."""
+        group_index = [*inspect.signature(plain).parameters].index("group")
+
+        @wraps(plain)
+        def collective(*arguments: Any, **options: Any) -> Any:
+            group = (arguments[group_index] if len(arguments) > group_index else options.get("group")) or self._choose()
+            return (getattr(group, plain.__name__) if isinstance(group, RankGroup) else plain)(*arguments, **options)
+
+        return collective
+
+
+def _asking_group(plain: Callable[[Any], int]) -> Callable[..., int]:
+    """Return a `get_rank` that asks a given group. torch would look up the default group's rank among its members."""
+
+    @wraps(plain, assigned=("__name__", "__qualname__", "__doc__"))
+    def claim_rank(group: Any = None) -> int:  # by this name, see `PASSING_ON`
+        return group.rank() if isinstance(group, RankGroup | ElasticProcessGroup) else plain(group)
+
+    return claim_rank

@@ -1,0 +1,413 @@
+"""A process group whose members are the ranks of a framework's script, whichever workers run them.
+
+Every collective is one `World.gather`. So it is logged, waits for replacements, and takes passes in a smaller job.
+"""
+
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from elaswave.base.patches import Patch
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
+from elaswave.integrations.interface.world import Place, World, reduced, reduction_of
+from elaswave.links.process_group import completed_work
+
+RANK_GROUP = Patch(
+    name="rank-group",
+    reads=(
+        "sys:_getframe",
+        "torch._C:{_current_graph_task_id, _is_fwd_grad_enabled}",
+        "torch.distributed.distributed_c10d:_world",
+    ),
+    reason=(
+        "Code that divides a model or its gradients among processes must not take the script's ranks for these. The "
+        "call stack tells whether such a module of torch, transformers or DeepSpeed asks. Autograd tells whether a "
+        "collective belongs to a backward pass."
+    ),
+    tested="torch",
+    switch=(
+        "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
+    ),
+)
+
+PARALLELISMS = ("torch.distributed.", "torch.nn.parallel.", "transformers.distributed.", "deepspeed.", "elaswave.")
+"""The modules whose members of a group are processes, each with its own shard or replica."""
+RELAYS = frozenset(
+    {
+        *(f"torch.distributed.{name}" for name in ("distributed_c10d", "c10d_logger", "_functional_collectives")),
+        *(f"elaswave.integrations.interface.{name}" for name in ("default_group", "process_group")),
+        *("elaswave.launch.unedited.frameworks", "typing_extensions", "warnings"),
+    }
+)
+OF_SCRIPTS = ("torch.distributed.nn.functional", "elaswave.integrations.sharding.zero_functions")
+"""The modules among `PARALLELISMS` that only offer collectives to scripts."""
+OWN_GROUP_REFUSAL = (
+    "is used beside the framework, and has a fixed size",
+    "leave it to the framework, or see docs/loop.md#from-ddp",
+)
+AFTER_EVALUATION = (
+    "would count every sample several times, as each worker has all batches of an evaluation",
+    "use the framework's gather, or ask torch.distributed.is_initialized() first",
+)
+SERVED_ALONE = ("all_reduce", "gather", "all_gather", "all_gather_into_tensor", "all_gather_object")
+SERVED_ALONE += ("broadcast", "broadcast_object_list")
+"""The operations with which scripts combine results. One worker can answer them where it has the data of all ranks."""
+SEES_ONE_PROCESS = (
+    "needs other ranks where a worker acts as the only process",
+    "call it elsewhere; see docs/parity.md",
+)
+OF_OTHER_RANK = ("has the subgroup of the rank that this worker was before a failure", "resume with all workers")
+NOT_TOGETHER = ("meets another call of a rank outside of its group", "let all ranks call it, each in its own group")
+
+Tensors = Sequence[torch.Tensor]
+_AnyGroup: Any = dist.ProcessGroup  # its stubs have overloads that torch never calls on a subclass
+
+
+def asking_parallelism() -> str:
+    """Return the module among `PARALLELISMS` that is using `torch.distributed` now; empty if other code is."""
+    frame = sys._getframe(1)
+    while (module := frame.f_globals.get("__name__") or "") in RELAYS and frame.f_back is not None:
+        if frame.f_code.co_name == "init_process_group":
+            return module
+        frame = frame.f_back
+    return module if module.startswith(PARALLELISMS) and module not in OF_SCRIPTS else ""
+
+
+class FrameworkCall(NamedTuple):
+    """A collective of a framework, while the framework's own code runs it through the group.
+
+    Attributes:
+        name: the name by which the script knows it.
+        takes_uneven_parts: it can join parts of different sizes.
+        has_gradients: a backward pass may follow that communicates, too.
+    """
+
+    name: str
+    takes_uneven_parts: bool = False
+    has_gradients: bool = False
+
+
+class _Present(threading.local):
+    call: FrameworkCall | None = None
+
+
+class _Unfitting(BaseException):
+    """Leaves a framework's code with parts that don't fit its buffers; no handler may take it for an error."""
+
+
+present = _Present()
+
+
+@contextmanager
+def calling(call: FrameworkCall) -> Iterator[None]:
+    """Note that the framework's own code runs this collective within the context."""
+    before, present.call = present.call, call
+    try:
+        yield
+    finally:
+        present.call = before
+
+
+def run_collective(world: World, call: FrameworkCall, collective: Callable[[Any], Any], value: Any) -> Any:
+    """Run a framework's own `collective` on a value, and return its result.
+
+    Two results fit no process group. A worker that has seen all batches of an evaluation gets its own value alone. And
+    the parts of an epoch's last batches are joined as they are, if the call `takes_uneven_parts`.
+    """
+    if world.place is Place.ALONE:
+        return world.gather(call.name, value)[0]
+    try:
+        with calling(call), world.without_barriers():  # the collective itself waits
+            return collective(value)
+    except _Unfitting as unfitting:
+        parts = unfitting.args
+        return value if len(parts) == 1 else torch.cat([torch.atleast_1d(part).to(value.device) for part in parts])
+
+
+class RankGroup(_AnyGroup):
+    """A process group of a script's ranks. Every call is complete when it returns.
+
+    Args:
+        ranks: the members; None for all. All ranks must call a collective together, each in its own group.
+        workers: returns the group of a sharded model's workers, or None.
+
+    Attributes:
+        subgroups: the groups that the script has made of this one, and has not destroyed.
+    """
+
+    def __init__(
+        self, world: World, workers: Callable[[], dist.ProcessGroup | None], ranks: Sequence[int] | None = None
+    ) -> None:
+        RANK_GROUP.check()
+        super().__init__(0, world.job_size)
+        self._world = world
+        self._workers = workers
+        self._ranks = ranks
+        self.subgroups = list[RankGroup]()
+
+    @property
+    def members(self) -> Sequence[int]:
+        return range(self._world.job_size) if self._ranks is None else self._ranks
+
+    def getBackendName(self) -> str:
+        return c10d._world.pg_map[self][0] if self in c10d._world.pg_map else ""
+
+    def getGroupName(self) -> str:
+        return c10d._world.pg_names.get(self, "")
+
+    def claim_rank(self) -> int:
+        if self._ranks is None:
+            return self._world.claim_rank()
+        return self._ranks.index(self._world.rank) if len(self._ranks) > 1 else 0
+
+    def getSize(self) -> int:
+        return self._world.size if self._ranks is None else len(self._ranks)
+
+    rank = getRank = claim_rank
+    size = getSize
+
+    def new_group(self, ranks: list[int], **_: Any) -> "RankGroup | None":
+        """Return a group of these ranks, or None if this one isn't among them. torch calls this on every rank."""
+        self._check_has_ranks("new_group")
+        has_all = ranks == [*range(self._world.size)]
+        if not has_all and not self._world.join_subgroup(ranks, is_sharded=self._workers() is not None):
+            return None
+        self.subgroups.append(RankGroup(self._world, self._workers, None if has_all else ranks))
+        return self.subgroups[-1]
+
+    def _get_backend(self, device: torch.device) -> Any:
+        """Return this group as its own backend, which torch asks whether it coalesces."""
+        return self
+
+    supports_coalescing = supports_splitting = False
+
+    # -- values of the members ---------------------------------------------------------------------------------
+
+    def _check_has_ranks(self, operation: str) -> None:
+        if self._world.size < self._world.job_size and operation not in SERVED_ALONE:
+            raise NotElastic("a collective", f"dist.{operation}", *SEES_ONE_PROCESS)
+
+    def _check_room(self, outputs: Sequence[Any]) -> None:
+        """Raise NotElastic if the caller has a place for each rank, where only this worker gives a value."""
+        if self.size() == 1 < len(outputs):
+            raise NotElastic("a collective", "a gather", *AFTER_EVALUATION)
+
+    def _begin(self, operation: str) -> str:
+        """Check who calls an operation, and return the name by which the script knows it."""
+        if module := asking_parallelism():
+            raise NotElastic("the default process group", module, *OWN_GROUP_REFUSAL)
+        self._check_has_ranks(operation)
+        call = present.call
+        is_in_autograd_function = not torch._C._is_fwd_grad_enabled()
+        if is_in_autograd_function and (call is None or call.has_gradients):
+            self._world.expect_collective_in_backward()
+        return f"dist.{operation}" if call is None else call.name
+
+    def _of_all(self, operation: str, value: Any, *, needs_all: bool = True) -> list[Any]:
+        """Return the values of the members. Without `needs_all`, that is one value if it covers all ranks' data."""
+        name = self._begin(operation)
+        if self._ranks is not None:
+            return self._of_some(name, value, [*self._ranks])
+        values = self._world.gather(name, value)
+        if len(values) != self.size() and present.call is not None:
+            raise _Unfitting(*values)
+        if len(values) != self.size() and needs_all:
+            raise NotElastic("a collective", name, *AFTER_EVALUATION)
+        return values
+
+    def _of_some(self, name: str, value: Any, ranks: list[int]) -> list[Any]:
+        """Return the values of a subgroup's members, from a gather in which each rank names its own group."""
+        if not self._world.has_subgroups:
+            return [value]
+        self._world.check_subgroups()
+        of_all = self._world.gather(f"{name}(group)", [ranks, value])
+        if len(of_all) < self._world.job_size:
+            raise NotElastic("a collective", name, *AFTER_EVALUATION)
+        if self._world.place is Place.BATCH and self._world.rank not in ranks:
+            raise NotElastic("a collective", name, *OF_OTHER_RANK)
+        if not all(type(of_all[rank]) is list and of_all[rank][0] == ranks for rank in ranks):
+            raise NotElastic("a collective", name, *NOT_TOGETHER)
+        return [of_all[rank][1] for rank in ranks]
+
+    def _of_root(self, operation: str, value: Any, root: int) -> Any:
+        if self._ranks is None:
+            return self._world.broadcast(self._begin(operation), value, root)
+        return self._of_all(operation, value)[root]
+
+    def _reduced(self, operation: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+        parts = self._of_all(operation, tensor.detach(), needs_all=False)
+        return _reduced(operation, [part.to(tensor.device) for part in parts], opts)
+
+    def _gathered(self, operation: str, tensor: torch.Tensor) -> list[torch.Tensor]:
+        parts = self._of_all(operation, tensor.detach())
+        takes_uneven_parts = present.call is not None and present.call.takes_uneven_parts
+        is_filled_up = self._world.may_have_smaller_batch and all(part.numel() for part in parts)
+        if takes_uneven_parts and not is_filled_up and any(part.numel() != tensor.numel() for part in parts):
+            raise _Unfitting(*parts)
+        return parts
+
+    def _for_this_rank(self, output: torch.Tensor, parts: Tensors) -> torch.Tensor:
+        """Return this rank's among the parts that a member has for each. In a backward pass, these are gradients."""
+        part = parts[self.rank()].to(output.device)
+        if torch._C._current_graph_task_id() == -1:
+            return part
+        self._world.check_gathered_gradients()
+        return gradient_for(output, part)
+
+    # -- what torch calls --------------------------------------------------------------------------------------
+
+    def allreduce(self, tensors: Tensors, opts: Any = None) -> dist.Work:
+        return _filled(tensors, [self._reduced("all_reduce", tensor, opts) for tensor in tensors])
+
+    def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> dist.Work:
+        return _filled(tensors, [self._reduced("all_reduce_coalesced", tensor, opts) for tensor in tensors])
+
+    def reduce(self, tensors: Tensors, opts: Any) -> dist.Work:
+        results = [self._reduced("reduce", tensor, opts) for tensor in tensors]
+        return _filled(tensors, results if self.rank() == opts.rootRank else tensors)
+
+    def broadcast(self, tensors: Tensors, opts: Any) -> dist.Work:
+        return _filled(tensors, [self._of_root("broadcast", tensor.detach(), opts.rootRank) for tensor in tensors])
+
+    def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
+        self._check_room(outputs[0])
+        return _filled([*chain(*outputs)], [*chain(*[self._gathered("all_gather", tensor) for tensor in inputs])])
+
+    def allgather_coalesced(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
+        return _filled([*chain(*outputs)], [*chain(*self._of_all("all_gather_coalesced", _detached(inputs)))])
+
+    def all_gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
+        parts = [with_rows_of(input, part).reshape(-1) for part in self._gathered("all_gather_into_tensor", input)]
+        return _filled([output], [torch.cat([part.to(output.device) for part in parts]).view(output.shape)])
+
+    def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> dist.Work:
+        self._check_room(outputs[0] if outputs else ())
+        parts = self._gathered("gather", inputs[0])
+        return _filled(outputs[0], parts) if outputs else completed_work([])
+
+    def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> dist.Work:
+        # In a guess or a replay, this rank's own parts stand in for the root's.
+        own = inputs[0] if inputs else [torch.zeros_like(outputs[0])] * self.size()
+        parts = self._of_root("scatter", _detached(own), opts.rootRank)
+        return _filled(outputs, [self._for_this_rank(outputs[0], parts)])
+
+    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any = None) -> dist.Work:
+        of_all = self._of_all("reduce_scatter", _detached(inputs[0]))
+        parts = [self._for_this_rank(outputs[0], of_rank) for of_rank in of_all]
+        return _filled(outputs, [_reduced("reduce_scatter", parts, opts)])
+
+    def reduce_scatter_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
+        return self.reduce_scatter([output], [input.reshape(self.size(), *output.shape).unbind()], opts)
+
+    def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
+        of_all = self._of_all("all_to_all", _detached(inputs))
+        return _filled(outputs, [self._for_this_rank(*pair) for pair in zip(outputs, of_all, strict=True)])
+
+    def all_to_all_single(self, output: Any, input: Any, out_sizes: Any, in_sizes: Any, opts: Any = None) -> dist.Work:
+        size = self.size()
+        outputs = output.detach().split(out_sizes or [len(output) // size] * size)
+        self.alltoall(outputs, input.split(in_sizes or [len(input) // size] * size))
+        return completed_work([output])
+
+    def allgather_into_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
+        for output, given in zip(outputs, inputs, strict=True):
+            self.all_gather_single(output, given)
+        return completed_work([*outputs])
+
+    def reduce_scatter_tensor_coalesced(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> dist.Work:
+        for output, given in zip(outputs, inputs, strict=True):
+            self.reduce_scatter_single(output, given, opts)
+        return completed_work([*outputs])
+
+    all_gather_single_coalesced = allgather_into_tensor_coalesced  # names in other releases of torch
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
+    _allgather_base = all_gather_single
+    _reduce_scatter_base = reduce_scatter_single
+    alltoall_base = all_to_all_single
+
+    def barrier(self, opts: Any = None) -> dist.Work:
+        if self._ranks is None:
+            self._world.barrier()
+        else:
+            self._of_all("barrier", None)
+        return completed_work([])
+
+    def monitored_barrier(self, *_: Any, **__: Any) -> None:
+        if self._world.place is Place.OUTSIDE:
+            self.barrier()
+        else:
+            self._of_all("monitored_barrier", None)
+
+    def send(self, *arguments: Any) -> dist.Work:
+        return self._group_for_messages().send(*arguments)
+
+    def recv(self, *arguments: Any) -> dist.Work:
+        return self._group_for_messages().recv(*arguments)
+
+    def recv_anysource(self, *_: Any) -> NoReturn:
+        _refuse_messages()
+
+    def _group_for_messages(self) -> Any:
+        """Return the group of a sharded model's workers, who repeat a whole step together after a failure."""
+        workers = self._workers()
+        if workers is None or self._ranks is not None or workers.size() != self.size():
+            _refuse_messages()
+        return workers
+
+    # -- in place of torch's functions that pickle -------------------------------------------------------------
+
+    def all_gather_object(self, object_list: list[Any], obj: Any, *_: Any, **__: Any) -> None:
+        self._check_room(object_list)
+        object_list[: self.size()] = self._of_all("all_gather_object", obj)
+
+    def gather_object(self, obj: Any, object_gather_list: list[Any] | None = None, *_: Any, **__: Any) -> None:
+        (object_gather_list or [])[: self.size()] = self._of_all("gather_object", obj)
+
+    def broadcast_object_list(self, object_list: list[Any], src: int | None = None, *_: Any, **options: Any) -> None:
+        object_list[:] = self._of_root("broadcast_object_list", [*object_list], self._root(src, options))
+
+    def scatter_object_list(
+        self,
+        scatter_object_output_list: list[Any],
+        scatter_object_input_list: Sequence[Any] | None = None,
+        src: int | None = None,
+        *_: Any,
+        **options: Any,
+    ) -> None:
+        own = [*(scatter_object_input_list or [None] * self.size())]
+        scatter_object_output_list[0] = self._of_root("scatter_object_list", own, self._root(src, options))[self.rank()]
+
+    def _root(self, src: int | None, options: dict[str, Any]) -> int:
+        """Return the source's rank in this group, which torch's functions take as a global rank or as `group_src`."""
+        return self.members.index(src or 0) if options.get("group_src") is None else options["group_src"]
+
+
+def _refuse_messages() -> NoReturn:
+    reason = "can't be repeated for a rank that has failed"
+    raise NotElastic("torch.distributed", "send or recv", reason, "use a collective, which all ranks call")
+
+
+def _reduced(operation: str, parts: Tensors, opts: Any) -> torch.Tensor:
+    return reduced(f"dist.{operation}", parts, reduction_of(getattr(opts, "reduceOp", opts)))
+
+
+def _detached(tensors: Tensors) -> list[torch.Tensor]:
+    return [tensor.detach() for tensor in tensors]
+
+
+def _filled(outputs: Tensors, parts: Tensors) -> dist.Work:
+    """Copy the parts of a result into the caller's tensors, and return the completed work."""
+    for output, part in zip(outputs, parts, strict=True):
+        # As with torch's own backends, autograd doesn't learn that a tensor of its graph has changed.
+        target = output.data if output.requires_grad else output
+        with torch.inference_mode(output.is_inference()):
+            target.copy_(with_rows_of(output, part.detach()).reshape(output.shape))
+    return completed_work([*outputs])

@@ -1,0 +1,44 @@
+"""A framework's own code runs on the process group of the ranks: with torchrun's results, which no kill changes."""
+
+from contextlib import closing
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+from test_generated_scripts import is_close, results_in
+
+SCRIPT = str(ROOT / "tests/support/process_group_script.py")
+ELASTIC = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
+
+
+def run(folder, **variables):
+    with closing(TrainJob(folder)) as job:
+        if folder.name == "stock":
+            agent = job.stock_torchrun(3, [SCRIPT], variables)
+        else:
+            agent = job.torchrun(
+                3, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC | variables
+            )
+        status = job.ended(agent, 150)
+        output = job.output(agent)
+    assert status == 0, output
+    assert ("died: SIGKILL" in output) == ("KILL" in variables), output
+    return results_in(output, output)
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    return run(tmp_path_factory.mktemp("healthy"))
+
+
+def test_subgroups_a_trigger_and_a_collators_rank_give_what_torchrun_gives(healthy, tmp_path):
+    stock = run(tmp_path / "stock")
+    assert healthy["steps"] == stock["steps"] == 8
+    assert is_close(healthy["weights"], stock["weights"])
+
+
+@pytest.mark.parametrize(
+    "kill", ["2 7 batch", *(pytest.param(kill, marks=pytest.mark.slow) for kill in ("0 5 first", "2 6 first"))]
+)
+def test_a_kill_changes_no_bit_and_loses_no_trigger(kill, healthy, tmp_path):
+    assert run(tmp_path, KILL=kill) == healthy

@@ -1,0 +1,48 @@
+"""An unedited script of Accelerate with three ranks that uses subgroups, a trigger, and its rank in a collator.
+
+KILL names a rank, a step and a place, at which that rank kills itself once.
+"""
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+import torch.distributed.nn
+from accelerate import Accelerator
+
+accelerator = Accelerator(cpu=True)
+own_group, _ = dist.new_subgroups_by_enumeration([[0], [1, 2]])
+
+
+def die_once(step, place):
+    if os.environ.get("KILL") == f"{dist.get_rank()} {step} {place}" and not Path("died").exists():
+        Path("died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def collate(rows):
+    return torch.stack(rows) + dist.get_rank() / dist.get_world_size()
+
+
+torch.manual_seed(0)
+model = torch.nn.Linear(3, 2)
+loader = torch.utils.data.DataLoader(torch.randn(96, 3), 2, collate_fn=collate)
+model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader)
+for step, x in enumerate(loader, 1):
+    if step == 6 and accelerator.is_last_process:
+        accelerator.set_trigger()
+    output = model(x)
+    centered = output - dist.nn.all_reduce(output.mean(0), group=own_group)
+    die_once(step, "batch")
+    accelerator.backward(centered.square().mean() + accelerator.reduce(output.sin().mean(), "mean"))
+    optimizer.step()
+    optimizer.zero_grad()
+    with accelerator.main_process_first():
+        die_once(step, "first")
+    if step % 4 == 0 and accelerator.check_trigger():
+        break
+for key, value in {"steps": step, "weights": accelerator.unwrap_model(model).weight.tolist()}.items():
+    os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())

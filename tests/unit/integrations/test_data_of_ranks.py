@@ -1,0 +1,66 @@
+"""A batch is loaded as its rank would load it, and fits the collectives of ranks with other numbers of rows."""
+
+import json
+import warnings
+
+import pytest
+import torch
+from support.lazy import Lazy
+
+from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
+from elaswave.script.loop import corrections
+
+datasets, elastic = Lazy("datasets"), Lazy("elaswave.integrations.transformers")
+
+
+@pytest.fixture(autouse=True)
+def three_ranks(monkeypatch):
+    monkeypatch.setenv("ELASWAVE_WORKERS", "3")
+    with warnings.catch_warnings(action="ignore"):
+        yield
+
+
+class Counter(torch.nn.Module):
+    """Its weights count the rows of each shard that were trained."""
+
+    def __init__(self):
+        super().__init__()
+        self.rows = torch.nn.Parameter(torch.zeros(6))
+
+    def forward(self, shard):
+        return {"loss": -self.rows[shard].sum()}
+
+
+def rows_by_shard(folder, dispatches, after=0):
+    stream = datasets.Dataset.from_dict({"shard": [row // 40 for row in range(240)]}).to_iterable_dataset(6)
+    options = {"optim": "sgd", "learning_rate": 3, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+    options |= {"per_device_train_batch_size": 2, "accelerator_config": {"dispatch_batches": dispatches}}
+    arguments = elastic.TrainingArguments(str(folder), use_cpu=True, max_steps=12, save_steps=5, **options)
+    trainer = elastic.Trainer(Counter(), arguments, train_dataset=stream)
+    trainer.train(str(folder / f"checkpoint-{after}") if after else None)
+    return trainer.model.rows.round().tolist()
+
+
+def test_without_dispatch_each_rank_trains_its_own_shards_also_after_a_resume(tmp_path):
+    assert rows_by_shard(tmp_path, False) == rows_by_shard(tmp_path, False, after=10) == [24, 0, 24, 0, 24, 0]
+
+
+def test_a_run_of_an_earlier_release_keeps_its_order_through_further_checkpoints(tmp_path, capsys):
+    in_one_order = rows_by_shard(tmp_path, None)
+    path = tmp_path / "checkpoint-5/trainer_state.json"
+    saved = json.loads(path.read_text())
+    position = saved["stateful_callbacks"]["Scales"]["attributes"]["position"]
+    del position[corrections.SHARDS_KEY]
+    position[corrections.REVISION_KEY] = corrections.STAND_INS
+    path.write_text(json.dumps(saved))
+    assert rows_by_shard(tmp_path, False, after=5) == in_one_order == [40, 32, 0, 0, 0, 0]
+    assert rows_by_shard(tmp_path, False, after=10) == in_one_order
+    assert capsys.readouterr().err.count(corrections.READS_OWN_SHARDS) == 1
+
+
+@pytest.mark.parametrize(("own_rows", "other_rows"), [(2, 5), (5, 2), (3, 3)])
+def test_a_part_whose_rows_were_repeated_or_cut_gets_the_gradient_that_autograd_finds(own_rows, other_rows):
+    own = torch.zeros(own_rows, 2, requires_grad=True)
+    gradient = torch.arange(2.0 * other_rows).view(other_rows, 2)
+    with_rows_of(gradient, own).backward(gradient)
+    assert torch.equal(gradient_for(own, gradient), own.grad)
