@@ -1,7 +1,8 @@
-"""Python stacks of a worker that stands still: how it publishes them, and how its node reads them.
+"""Stacks of a worker that crashes or stands still: how it publishes them, and how its node reads them.
 
-The stacks lie in files in memory, which the node finds in /proc. A background thread of the worker writes them, as
-that is safe: it holds the interpreter lock. Only a worker whose threads can't run is made to write them by a signal.
+Those of a crash go to the worker's log. The others lie in files in memory, which the node finds in /proc. A background
+thread of the worker writes them, as that is safe: it holds the interpreter lock. Only a worker whose threads can't run
+is made to write them by a signal.
 Source files are never read, as the storage may be what hangs.
 """
 
@@ -12,14 +13,17 @@ import signal
 import threading
 import time
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from elaswave.base import linux, processes
 from elaswave.base.clock import Deadline
+from elaswave.base.kernels import library
 
 TEXT_MAX = 1 << 16
 SIGNAL = signal.SIGRTMAX - 3  # schedulers and scripts use SIGUSR1 and SIGUSR2
 ANSWER_S = 0.25  # how long the node waits for a worker that it has signalled
 POLL_S = 0.01
+STDERR = 2
 _PUBLISHED = "elaswave-stacks"
 _DUMPED = "elaswave-stack-dump"
 
@@ -37,12 +41,32 @@ _files: _Files | None = None
 # -- in the worker ---------------------------------------------------------------------------------------------
 
 
+def print_at_crash() -> None:
+    """Have a fatal signal print the Python stacks of all threads, unless the script has chosen a place for them.
+
+    A process with Java's virtual machine is left alone, as that gets such signals in its normal work.
+    """
+    with contextlib.suppress(OSError):
+        if not faulthandler.is_enabled() and b"/libjvm.so" not in Path("/proc/self/maps").read_bytes():
+            faulthandler.enable(STDERR, all_threads=True)
+
+
+def mark_crash_in(word: str, mark: Path) -> None:
+    """Have a fatal signal print its native stack, and create the file `mark` if that passes through a library.
+
+    That library has `word` in the name of its file or of a function, in either case.
+    """
+    if (compiled := library.load(library.CRASHES)) is not None:
+        compiled.elaswave_crashes_watch(word.encode(), bytes(mark.absolute().parent), bytes(mark.absolute()))
+
+
 def enable() -> None:
     """Create the memory files for this process's stacks, and register the signal that dumps them.
 
     Call it in every worker, also in one that is a fork of another.
     """
     global _files
+    print_at_crash()
     inherited = _files
     _files = _Files(linux.memfd_create(_PUBLISHED), linux.memfd_create(_DUMPED))
     faulthandler.register(SIGNAL, _files.dumped, all_threads=True)

@@ -6,11 +6,17 @@ next process group instead: that transport would need a link between every two m
 
 `carry` is synchronous: members meet before and after the collective, and the host waits for the device. `order` only
 enqueues the collective; a later vote tells whether its result is valid.
+
+NCCL is on probation after each forming: its results count only once the members have compared samples of them.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import astuple
+from itertools import starmap
+from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -24,9 +30,12 @@ from elaswave.links.device_group import DeviceGroup, HostStaging
 from elaswave.links.group import Group
 from elaswave.links.inbox import LEFT_BEHIND_S
 from elaswave.links.mesh import Mesh
+from elaswave.links.nccl_faults import NcclFaults
+from elaswave.links.route_proof import Balance, RouteProof, wrong_routes
 from elaswave.links.torch_group import FORM_TIMEOUT_S, FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.run.event_fields import CommitFields, Error
 from elaswave.run.events import Recorder
+from elaswave.run.run_folder import NCCL_FAULTS_FOLDER
 
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
@@ -53,6 +62,7 @@ Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> the backend for its tensors
 
 FAILURES_MAX = 3  # after so many failed process groups, use the built-in transport until the membership changes
+PROVED_STEPS = 2  # NCCL may take over late in the first one, and that one's snapshot travels in the second
 SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier failures are forgotten
 VIEW_S = 2 * LEFT_BEHIND_S  # after a process group fails, wait this long for news of a failed member
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
@@ -60,6 +70,11 @@ FORMING_PAUSES_S = (0.1, 0.2, 0.5, 1.0, *[2.0] * int(2 * FORM_TIMEOUT_S))
 """Pauses of a large job that waits for process groups to form; after each, its members compare their progress."""
 FORMING_POLL_S = 0.02
 LOOPBACK = "127.0.0.1"
+FALLS_BACK = "The job falls back to the built-in transport"
+FOR_GOOD = (
+    "keeps it for the rest of the run. Its tensors pass through the host, so a large model's steps may take 10 to 50 "
+    f"times as long. Check the GPUs with `elaswave doctor`; {NCCL_FAULTS_FOLDER}/ in the run folder keeps NCCL off"
+)
 
 
 def _is_of_device(error: Exception) -> bool:
@@ -71,16 +86,30 @@ def _name_of(members: Sequence[str]) -> str:
     return hashlib.blake2b(",".join(members).encode(), digest_size=8).hexdigest()
 
 
+def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
+    """Return the distinct groups of several members, in an order on which all members agree.
+
+    The groups along one axis of a grid are neighbours in it, so that they can form at the same time.
+    """
+    ranks = {member: rank for rank, member in enumerate(everyone.members)}
+
+    def place(group: Group) -> tuple[int, int, tuple[str, ...]]:
+        return group.size, ranks[group.members[1]] - ranks[group.members[0]], group.members
+
+    return sorted({group.members: group for group in groups if group.size > 1}.values(), key=place)
+
+
 class Carrier:
     """Chooses the collective backend (the carrier) of a job.
 
     Attributes:
         used: the backend of the last step.
+        faults: the record of NCCL's crashes and wrong results.
         is_all_to_all: returns whether each member of a group will send to every other one; set by the engine.
         partners_in: returns the ranks of a group with which this member will exchange messages; set by the engine.
     """
 
-    def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
+    def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder, run_folder: Path | None = None) -> None:
         self._kind = kind
         self._mesh = mesh
         self._recorder = recorder
@@ -88,6 +117,12 @@ class Carrier:
         self.is_all_to_all: Callable[[Group], bool] = lambda _: False
         self.partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
+        self._unformed: list[Group] = []  # those that wait for their turn to form
+        self.faults = NcclFaults(run_folder)
+        self._why_ruled_out = ""
+        self._must_tell_of_ruling = False
+        self._steps_to_prove = 0
+        self._has_compared = False  # since the last commit
         self._ending: list[TorchGroup] = []
         self._is_blocked = False  # by too many of these
         self._staging: HostStaging | None = None
@@ -127,7 +162,7 @@ class Carrier:
         It then needs no message between hosts, and no device sync.
 
         `work` is called once, and enqueues its collectives on the current stream. Its results are valid here after
-        `confirm`, and for the job after a vote that follows every member's `confirm`. Raises PeerLost, also if a
+        `prove`, and for the job after a vote that follows every member's `prove`. Raises PeerLost, also if a
         process group fails while all members live: a view with the same members follows then.
 
         Without `groups`, none begin to form, so only the members that `work` needs have to call this.
@@ -158,8 +193,73 @@ class Carrier:
                 process_group.confirm()
         except RuntimeError as error:
             self._interrupt_all(everyone, error)
-        self._unconfirmed = []
-        self._count_success()
+        if not self._steps_to_prove:
+            self._unconfirmed = []
+            self._count_success()
+
+    def prove(self, everyone: Group) -> None:
+        """Do as `confirm`, and on probation also compare samples of all results so far. Collective."""
+        self.confirm(everyone)
+        if self._steps_to_prove and self._edits == self._mesh.edit_count:
+            self._compare_samples(everyone, "")
+
+    def _compare_samples(self, everyone: Group, why: str) -> bool:
+        """Return whether all results since the last comparison are right on all members, or else fall back. Collective.
+
+        `why` is this member's error, if it had one. Raises PeerLost if doubtful results of `order` may have been used.
+        """
+        groups = [*(self._groups or {}).values()]
+        balances = list[Balance]()
+        try:
+            balances = [group.proof.take_balance(self._mesh.await_device) for group in groups if group.proof]
+            for group in groups:
+                group.confirm()  # an abort leaves wrong bytes, too
+        except RuntimeError as error:
+            if _is_of_device(error):
+                raise
+            why = f"{type(error).__name__}: {error}"
+        rows, summaries = reports.exchange(
+            everyone,
+            [bool(why), bool(self._unconfirmed), self._steps_to_prove],
+            "samples",
+            wrong=reports.concatenation(map(astuple, balances), lambda rows: wrong_routes([*starmap(Balance, rows)])),
+        )
+        have_failed, have_ordered, steps_to_prove = zip(*rows, strict=True)
+        if any(have_failed):
+            self._fail(why)
+        elif routes := summaries["wrong"]:
+            self.faults.note_wrong_results()
+            self._rule_out(everyone, f"its {' and '.join(routes)} have given wrong results, which no update has used")
+            self._tell_of_ruling()
+        else:
+            self._steps_to_prove = max(steps_to_prove)  # a recovery may have committed a step on some members only
+            self._has_compared = True
+            self._unconfirmed = []
+            return True
+        if any(have_ordered):
+            everyone.barrier()  # all have the verdict before a link closes
+            for link in [*self._mesh.links.values()]:
+                link.shut_down()  # the nodes answer with a view, in which the step is repeated
+            self._await_view(everyone)
+        return False
+
+    def note_commit(self) -> None:
+        """Count a committed step towards the end of NCCL's probation, if its results were compared."""
+        if self._must_tell_of_ruling:  # not earlier, as the output of a restarted worker is hidden until it trains
+            self._tell_of_ruling()
+        if self._has_compared:
+            self._has_compared = False
+            self._steps_to_prove -= 1
+            if not self._steps_to_prove:
+                self.faults.forget()
+                for group in (self._groups or {}).values():
+                    group.proof = None
+
+    @property
+    def is_on_probation(self) -> bool:
+        """Whether NCCL is forming, or has yet to carry its first steps."""
+        is_forming = self._kind is Collectives.NCCL and self._groups is not None and not self._agreed
+        return is_forming or self._steps_to_prove > 0
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
         """Force a new view after a process group that members got from `present`, and used directly, failed here.
@@ -264,8 +364,12 @@ class Carrier:
         Collective.
         """
         everyone.barrier()  # unlike a process group, the built-in transport tells which member is late
+        must_compare = self._steps_to_prove > 0
         outcome, why = self._attempt(device, work)
-        if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
+        if must_compare:
+            if not self._compare_samples(everyone, why):
+                return None
+        elif any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
             self._fail(why)
             return None
         self.used = self._kind
@@ -304,12 +408,33 @@ class Carrier:
         if self._groups is None:
             if not self._can_all_form(everyone):
                 return
-            self._groups = self._start_forming(groups, device)
-        local_groups = {_name_of(members): group for members, group in self._groups.items()}
+            check(self._kind, device)
+            self._groups = {}
+            self._unformed = forming_order(everyone, groups)
+            if self._kind is Collectives.NCCL and device.type == "cuda":
+                self.faults.watch_for_crash(everyone.members[everyone.rank], everyone.size)
+            while self._unformed and self._kind is not Collectives.NCCL:  # gloo needs no order
+                self._form_next(device)
+        while self._exchange_progress(everyone, device):
+            pass
+        if self._agreed and self._kind is Collectives.NCCL and PROVED_STEPS:
+            self._steps_to_prove = PROVED_STEPS
+            for members, group in (self._groups or {}).items():
+                group.proof = RouteProof(group.rank, members)
+
+    def _exchange_progress(self, everyone: Group, device: torch.device) -> bool:
+        """Exchange how far all process groups are, and return whether some have begun to form now. Collective.
+
+        NCCL may hang if a device connects several communicators at once. So a group begins when it is the next one of
+        all its members, and their earlier ones are ready.
+        """
+        local_groups = {_name_of(members): group for members, group in (self._groups or {}).items()}
         states = [group.state for group in local_groups.values()]
+        upcoming = [(_name_of(group.members), group.size) for group in self._unformed[:1] if all(states)]
         row = {
             "news": {name: entries for name, group in local_groups.items() if (entries := group.new_entries())},
             "states": sorted(set(states)),
+            "upcoming": upcoming,
         }
         rows: list[Mapping[str, Any]] = gather_json(everyone, row)
         for member, report in enumerate(rows):
@@ -319,24 +444,46 @@ class Carrier:
         all_states = {state for report in rows for state in report["states"]}
         if all_states - {"", TorchGroup.READY}:
             self._fail("; ".join(sorted(set(states) - {"", TorchGroup.READY})))
-        self._agreed = self._groups is not None and all_states <= {TorchGroup.READY}
+            return False
+        waiting = Counter((name, size) for report in rows for name, size in report["upcoming"])
+        due = {(name, size) for (name, size), count in waiting.items() if count >= size}
+        if due.intersection(upcoming):
+            self._form_next(device)
+        self._agreed = not waiting and all_states <= {TorchGroup.READY}
+        return bool(due)
 
     def _begin_anew(self, everyone: Group, device: torch.device) -> None:
         """Abandon the process groups after a membership change, and agree on how often they have failed.
 
-        Only failures with exactly these members count. NCCL is given up if two members share a GPU.
+        Only failures with exactly these members count. NCCL is given up if two members share a GPU, or if one knows
+        of faults that rule it out.
         """
         self.end()
         self._edits = self._mesh.edit_count
         failures = self._failures if everyone.members == self._members else 0
-        rows = gather_json(everyone, [failures, serial(device) if self._kind is Collectives.NCCL else ""])
+        by_nccl = self._kind is Collectives.NCCL
+        why_not = self._why_ruled_out or (self.faults.why_ruled_out() if by_nccl else "")
+        rows = gather_json(everyone, [failures, serial(device) if by_nccl else "", why_not])
+        all_failures, gpus, reasons = zip(*rows, strict=True)
         self._members = everyone.members
-        self._failures = max(failures for failures, _ in rows)
+        self._failures = max(all_failures)
         self._successes = 0
         self._unconfirmed = []
-        gpus = [gpu for _, gpu in rows]
-        if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
+        if any(reasons):
+            self._rule_out(everyone, max(reasons))
+        elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
             self._give_up(everyone, "two workers share a GPU")
+
+    def _rule_out(self, everyone: Group, why: str) -> None:
+        """Use the built-in transport for the rest of the run; the first member will say why, once."""
+        self._must_tell_of_ruling |= everyone.rank == 0 and not self._why_ruled_out
+        self._why_ruled_out = why
+        self._give_up(everyone, "")
+
+    def _tell_of_ruling(self) -> None:
+        if self._must_tell_of_ruling:
+            self._must_tell_of_ruling = False
+            self._tell_failure(self._why_ruled_out, FOR_GOOD)
 
     def _give_up(self, everyone: Group, why: str) -> None:
         """Use the built-in transport until the membership changes, and let the first member say why."""
@@ -356,16 +503,16 @@ class Carrier:
             self._tell_failure(why, "tries again when they have")
         return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
 
-    def _start_forming(self, groups: Sequence[Group], device: torch.device) -> dict[tuple[str, ...], TorchGroup]:
-        """Begin to form a process group in the background for each group of several members, and return them."""
-        check(self._kind, device)
+    def _form_next(self, device: torch.device) -> None:
+        """Begin to form the next process group in the background."""
+        assert self._groups is not None
+        if self._kind is Collectives.NCCL and device.type == "cuda":
+            torch.cuda.empty_cache()  # NCCL can't allocate from torch's cache, which may have filled the device
         tcp = self._mesh.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
-        wanted = {group.members: group for group in groups if group.size > 1}
-        return {
-            members: TorchGroup(group, self._kind, device, host, self.is_all_to_all(group), self.partners_in(group))
-            for members, group in wanted.items()
-        }
+        group = self._unformed.pop(0)
+        peers = self.is_all_to_all(group), self.partners_in(group)
+        self._groups[group.members] = TorchGroup(group, self._kind, device, host, *peers)
 
     def _fail(self, why: str) -> None:
         """Abandon the process groups for the built-in transport, and count a failure; a nonempty `why` is reported."""
@@ -383,7 +530,7 @@ class Carrier:
 
     def _tell_failure(self, why: str, then: str) -> None:
         fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-        self._recorder.emit(Error, message=f"{fails}. The job falls back to the built-in transport, and {then}")
+        self._recorder.emit(Error, message=f"{fails}. {FALLS_BACK}, and {then}")
 
     def event_fields(self) -> CommitFields:
         """Return the commit event's field that names the backend, and reset the tracking for the next step.
@@ -403,6 +550,8 @@ class Carrier:
                 self._count_failure(group.failure)
         self._groups = None
         self._agreed = False
+        self._steps_to_prove = 0
+        self._has_compared = False
 
     def close(self) -> None:
         self.end()

@@ -156,7 +156,7 @@ class Member:
         self._passes: deque[torch.Event] = deque()
         self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
-        self.carrier = Carrier(kind, mesh, recorder)
+        self.carrier = Carrier(kind, mesh, recorder, self.run_folder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
             if config.model.name == DEEPSPEED_MODEL_NAME:
                 why = "the DeepSpeed engine uses the built-in transport; leave this out"

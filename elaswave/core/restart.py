@@ -136,9 +136,11 @@ class Restart:
         os._exit(EXIT_GOES_BACK)
 
     def after_lost_state(self, error: Unrecoverable) -> NoReturn:
-        """Go back to the newest checkpoint if the job resumes by itself; otherwise raise the error."""
+        """Go back to the newest checkpoint if the job resumes by itself, or NCCL has crashed; otherwise raise."""
         member = self._member
         has_trained = member.has_committed_step or member.training_index
+        if has_trained and member.carrier.faults.has_crashed():
+            self.go_back("the state was lost after a crash inside NCCL", error, num_coming=self.num_coming)
         if not (self.follows_lost_state and has_trained):
             raise error
         self.go_back("the failed workers held all snapshots of some state", error)

@@ -27,6 +27,8 @@ from elaswave.links.reports import Reports, exchange
 from elaswave.run.events import StepPart
 from elaswave.run.run_folder import end_probation
 
+NCCL_PROBATION_STEPS_MAX = 100  # that a fallback may throw away if NCCL is slow to form
+
 Attempt = TypeVar("Attempt")
 Gather = Callable[[list[Any]], Reports]  # this member's report -> the reports of all
 
@@ -100,9 +102,10 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.loss = result.loss
     member.mark_begun()
     this_worker.steps_trained += not this_worker.is_accumulating
-    if 0 < this_worker.steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, this_worker.steps_trained):
-        mailbox.post(mailbox.Topic.TRAINED, True)
-        background.write(end_probation, partial(end_probation, member.run_folder))
+    member.carrier.note_commit()
+    steps_trained = this_worker.steps_trained
+    if this_worker.awaits_nccl or 0 < steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, steps_trained):
+        _end_probation_if_due(member)
     member.restart.note_commit()
     member.checkpoints.note_commit(result.number)
     if member.engine.takes_newcomers:  # all members have the state; a recovery commits without an exchange of reports
@@ -112,6 +115,19 @@ def record_commit(member: Member, result: StepResult) -> None:
         member.liveness.note_step(result.seconds)
         member.checkpoints.stop_estimate.note_step(result.seconds)
     member.engine.report_step(result)
+
+
+def _end_probation_if_due(member: Member) -> None:
+    """End the job's probation after its first steps, unless that of NCCL goes on and a fallback would lose little."""
+    has_much_to_lose = (
+        this_worker.has_earlier_work
+        or this_worker.steps_trained >= NCCL_PROBATION_STEPS_MAX
+        or member.checkpoints.is_due(member.step)
+    )
+    this_worker.awaits_nccl = this_worker.is_unedited and member.carrier.is_on_probation and not has_much_to_lose
+    if not this_worker.awaits_nccl:
+        mailbox.post(mailbox.Topic.TRAINED, True)
+        background.write(end_probation, partial(end_probation, member.run_folder))
 
 
 def exchange_reports(member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None) -> Reports:

@@ -18,7 +18,7 @@ VARIABLE = "ELASWAVE_MAILBOX"  # the path of this process's mailbox, and its nam
 
 class Topic(StrEnum):
     MARK = "mark"  # what an unedited script does: see `unedited/marks.py`
-    TRAINED = "trained"  # the worker has committed the job's second step, or a later one
+    TRAINED = "trained"  # the worker has committed the last step of the probation, or a later one
     SNAPSHOT_READ = "snapshot read"  # see `restarts/worker/progress.py`
     SUCCESSOR = "successor"  # the worker needs one, with these runs of trackers
     STOP_TIMEOUT = "stop timeout"  # seconds that a stop needs

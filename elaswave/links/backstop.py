@@ -29,6 +29,8 @@ POLL_MS = 50
 FROZEN_POLLS = 20  # without a sign of the guard, which wakes up as often
 REVOKING = 2  # this state of `backstop.c` and the next one mean that results are worthless
 REVOKE_TIMEOUT_S = 30.0
+NO_ERRORS = (0, 7)  # `ncclSuccess` and `ncclInProgress`
+ERROR_NAMES = {1: "ncclUnhandledCudaError", 2: "ncclSystemError", 3: "ncclInternalError", 6: "ncclRemoteError"}
 
 
 class _Shared(ctypes.Structure):
@@ -39,11 +41,11 @@ class _PollRequest(ctypes.Structure):
     _fields_ = [("fd", ctypes.c_int), ("events", ctypes.c_short), ("revents", ctypes.c_short)]
 
 
-def _revoke_function() -> Any:
-    """Return `ncclCommRevoke` of the NCCL that torch calls, perhaps a preloaded one; None if it has none."""
+def _nccl_function(name: str) -> Any:
+    """Return a function of the NCCL that torch calls, perhaps a preloaded one; None if it has none."""
     with contextlib.suppress(OSError, AttributeError):
-        of_torch = ctypes.CDLL("libtorch_cuda.so").ncclCommRevoke
-        return getattr(ctypes.CDLL(None), "ncclCommRevoke", of_torch)
+        of_torch = getattr(ctypes.CDLL("libtorch_cuda.so"), name)
+        return getattr(ctypes.CDLL(None), name, of_torch)
     return None
 
 
@@ -61,6 +63,7 @@ class Backstop:
     """A thread in C that revokes an NCCL communicator after a failure, if Python can't run.
 
     Signs of a failure are one of the `links` that closes, or unread data in one of the `control` descriptors.
+    It also makes the calls on that communicator which torch doesn't offer.
     """
 
     def __init__(self, links: Sequence[int], control: Sequence[int]) -> None:
@@ -68,16 +71,18 @@ class Backstop:
         self._signs = (_PollRequest * len(requests))(*requests)
         self._shared = _Shared()
         self._disarm: Any = None
+        self._communicator = 0
 
     def arm(self, backend: Any) -> None:
         """Start the watching thread, if this NCCL and torch allow it.
 
-        Call this once the group has connected, from a thread whose current GPU is the group's.
+        Call this once the communicator exists, from a thread whose current GPU is the group's.
         """
-        compiled = library.load(library.BACKSTOP)
-        if compiled is None or (revoke := _revoke_function()) is None:
+        if _nccl_function("ncclCommGetAsyncError") is None or not (communicator := _communicator_of(backend)):
             return
-        if not (communicator := _communicator_of(backend)):
+        self._communicator = communicator
+        compiled = library.load(library.BACKSTOP)
+        if compiled is None or (revoke := _nccl_function("ncclCommRevoke")) is None:
             return
         # This keeps Python's lock, which the main thread might otherwise take for good just before the abort.
         self._disarm = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p)(("elaswave_backstop_disarm", compiled))
@@ -85,6 +90,20 @@ class Backstop:
         arguments = ctypes.byref(self._shared), *signs, POLL_MS, FROZEN_POLLS, revoke, communicator
         watch = compiled.elaswave_backstop_watch
         threading.Thread(target=watch, args=arguments, name="elaswave-nccl-backstop", daemon=True).start()
+
+    def nccl_error(self) -> str:
+        """Return the error that NCCL itself has for the communicator, which must not be in use or freed; else empty."""
+        state = ctypes.c_int()
+        if self._communicator:
+            _nccl_function("ncclCommGetAsyncError")(ctypes.c_void_p(self._communicator), ctypes.byref(state))
+        return "" if state.value in NO_ERRORS else ERROR_NAMES.get(state.value, f"NCCL's error {state.value}")
+
+    def revoke(self) -> None:
+        """End the communicator's kernels without freeing it, if this NCCL can, and disarm the thread."""
+        if self._communicator and (revoke := _nccl_function("ncclCommRevoke")) is not None:
+            self.disarm()
+            if not self.has_revoked:
+                revoke(ctypes.c_void_p(self._communicator), 0)
 
     def note_python_runs(self) -> None:
         """Tell the C thread that Python isn't frozen, so that it leaves aborting NCCL to the guard's thread."""

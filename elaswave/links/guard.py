@@ -28,6 +28,9 @@ class Guarded(Protocol):
     device: torch.device
     ended: threading.Event
 
+    @property
+    def stall_timeout_s(self) -> float: ...
+
     def backend_error(self) -> str: ...
 
     def end(self) -> None: ...
@@ -131,8 +134,8 @@ class Guard:
         what = f"exchange {operation.number} of an NCCL group"
         if error := self._group.backend_error():
             self._group.fail(f"{what} has ended with {error}")
-        elif stalled_s >= self._mesh.timeout_s:
-            self._group.fail(f"{what} has not ended within {self._mesh.timeout_s:g} s")
+        elif stalled_s >= (timeout_s := self._group.stall_timeout_s):
+            self._group.fail(f"{what} has not ended within {timeout_s:g} s")
         elif unreachable := [link for link in self._links if link.is_host_unreachable]:  # a lost host closes nothing
             for link in unreachable:
                 link.shut_down()

@@ -8,7 +8,7 @@ import base64
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.links.group import Group
 from elaswave.links.guard import Guard
 from elaswave.links.process_group import completed_work
+from elaswave.links.route_proof import RouteProof
 from elaswave.links.spans import Messages, Spans, blocks, collect, equal_spans, spread
 
 FORM_TIMEOUT_S = 60.0  # timeout for a process group to form
@@ -33,6 +34,8 @@ OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members ha
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
+UNPROVED_TIMEOUT_SHARE = 0.25  # of the links' timeout, for an operation of a group that may never have worked
+LAUNCH_TIMEOUT_S = 1.0  # an abort waits so long for a launch in progress, before and after it revokes the communicator
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
 FORMING_MAX = 4
@@ -50,12 +53,14 @@ NCCL_SETTINGS = {
 }
 
 Launch = Callable[[], dist.Work]
+Sampling = AbstractContextManager[None] | None  # of an operation, for a `RouteProof`
 
 NON_BLOCKING_VARIABLE = (
     "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
 )
 ALGORITHM_VARIABLE = "NCCL_ALGO"
-_ENVIRONMENT_LOCK = threading.Lock()  # several groups form at once, and the environment is one
+_ENVIRONMENT_LOCK = threading.Lock()  # an abandoned group may still be forming, and the environment is one
+ABORTED = "the process group was aborted, as a link to a worker has closed"
 OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
 
 
@@ -128,11 +133,14 @@ def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.de
         options.lazy_init = True  # pyrefly: ignore [missing-attribute]
     placement: dict[str, Any] = {"device_id": device} if _is_nccl2() else {}
     with _ENVIRONMENT_LOCK:
-        added = GROUP_SETTINGS.keys() - os.environ
-        os.environ.update({name: GROUP_SETTINGS[name] for name in added})
-        backend = dist.ProcessGroupNCCL(store, rank, size, options, **placement)
-        for name in added:
-            del os.environ[name]
+        given = {name: os.environ[name] for name in GROUP_SETTINGS if name in os.environ}  # torchrun sets the first
+        os.environ.update(GROUP_SETTINGS)
+        try:
+            backend = dist.ProcessGroupNCCL(store, rank, size, options, **placement)
+        finally:
+            for name in GROUP_SETTINGS.keys() - given:
+                del os.environ[name]
+            os.environ.update(given)
         # torch has excluded the fastest one; it changes sums of floats, but not ours. `ProcessGroupNCCL2` does so as
         # it connects, as another group may do right now, and all members must have the same setting.
         if ALGORITHM_VARIABLE not in os.environ and not _is_nccl2():
@@ -160,9 +168,11 @@ class TorchGroup(NoMemoryAccess):
         ended: an event that is set before the group is aborted; from then on, results of earlier operations may be
             worthless.
         failure: why the group has ended although no member was lost; else empty.
+        proof: samples every operation, until the group is trusted.
     """
 
     READY = "ready"
+    proof: RouteProof | None = None
 
     def __init__(
         self,
@@ -204,6 +214,7 @@ class TorchGroup(NoMemoryAccess):
         self.failure = ""
         self.ended = threading.Event()
         self._end_lock = threading.Lock()  # taken for good by whoever ends the group first
+        self._launch_lock = threading.Lock()  # NCCL forbids an abort during another call
         self._guard = Guard(self, group.mesh, predecessor=group.members[group.rank - 1])
         self.thread = threading.Thread(
             target=self._form, args=(partial(create_backend, self._store, self.rank, self.size),), daemon=True
@@ -220,8 +231,13 @@ class TorchGroup(NoMemoryAccess):
         """
         backend = self._backend
         if self.ended.is_set() or self._guard.backstop.has_revoked or backend is None:
-            raise RuntimeError("the process group was aborted, as a link to a worker has closed")
+            raise RuntimeError(ABORTED)
         return backend
+
+    @property
+    def stall_timeout_s(self) -> float:
+        """How long an operation may run, with its wait for other members, before the group fails."""
+        return self.mesh.timeout_s * (1.0 if self.proof is None else UNPROVED_TIMEOUT_SHARE)
 
     def _form(self, create_backend: Callable[[], Any]) -> None:
         """Create, connect and test the process group, and set `state`; runs in a separate thread."""
@@ -230,8 +246,6 @@ class TorchGroup(NoMemoryAccess):
             sums = self._connect()
             if self.device != CPU and _is_nccl2():
                 self._backend.set_timeout(WATCHDOG_TIMEOUT)
-            if self.device != CPU:
-                self._guard.backstop.arm(self._backend)
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
         except Exception as error:  # after any error, the job goes on over the links
             self.state = f"{type(error).__name__}: {error}"
@@ -245,7 +259,9 @@ class TorchGroup(NoMemoryAccess):
         with nullcontext() if self.device == CPU else torch.Stream(self.device):
             addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
             sums = addends.new_empty(self.size)
-            part = self._reduce_rows(addends, lambda launch: launch().wait())
+            part = self._reduce_rows(addends, lambda launch, _: launch().wait())
+            if self.device != CPU:  # the first launch has made the communicator, and its kernel may never end
+                self._guard.backstop.arm(self._backend)
             self._backend._allgather_base(sums, part).wait()
             if self.device == CPU:
                 return sums.tolist()
@@ -286,13 +302,17 @@ class TorchGroup(NoMemoryAccess):
         Torch needs equal parts, so other spans are copied into padded blocks.
         """
         if self._needs_no_blocks(x, out, spans):
-            self._run(partial(self._live_backend._reduce_scatter_base, out, x))
+            self._run(
+                partial(self._live_backend._reduce_scatter_base, out, x), self.proof and self.proof.reducing(out, x)
+            )
             return
         offset = 0
         for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK_ELEMENTS):
             width = max(map(count, cuts))
             local_size = count(cuts[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
+            if self.proof is not None:  # arbitrary floats in the padding would drown the others
+                rows.zero_()
             for row, cut in zip(rows, cuts, strict=True):
                 collect(x, cut, row)
             part = self._reduce_rows(rows, self._run)[:local_size]
@@ -310,14 +330,15 @@ class TorchGroup(NoMemoryAccess):
             return False
         return spans is None or [*map(tuple, spans)] == equal_spans(whole.numel(), self.size)
 
-    def _reduce_rows(self, rows: torch.Tensor, run: Callable[[Launch], object]) -> torch.Tensor:
+    def _reduce_rows(self, rows: torch.Tensor, run: Callable[[Launch, Sampling], object]) -> torch.Tensor:
         """Return the sum over all members of this member's row; `rows` has one row for each member."""
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             received = torch.empty_like(rows)
-            run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []))
+            run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []), None)
             return torch.sum(received, 0, out=part)
-        run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)))
+        sampling = self.proof and self.proof.reducing(part, rows)
+        run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)), sampling)
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
@@ -326,7 +347,7 @@ class TorchGroup(NoMemoryAccess):
         Torch needs equal parts, so other spans are copied through padded blocks.
         """
         if self._needs_no_blocks(out, x, spans):
-            self._run(partial(self._live_backend._allgather_base, out, x))
+            self._run(partial(self._live_backend._allgather_base, out, x), self.proof and self.proof.gathering(out, x))
             return
         offset = 0
         for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK_ELEMENTS):
@@ -335,7 +356,8 @@ class TorchGroup(NoMemoryAccess):
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:local_size].copy_(x[offset : offset + local_size])
             rows = part.new_empty(self.size, width)
-            self._run(partial(self._live_backend._allgather_base, rows.view(-1), part))
+            sampling = self.proof and self.proof.gathering(rows, part)
+            self._run(partial(self._live_backend._allgather_base, rows.view(-1), part), sampling)
             for row, cut in zip(rows, cuts, strict=True):
                 spread(row, cut, out)
             offset += local_size
@@ -350,7 +372,7 @@ class TorchGroup(NoMemoryAccess):
         if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
             self._over_links.shift(sends, receives)
         else:
-            self._run(partial(self._launch_shift, sends, receives))
+            self._run(partial(self._launch_shift, sends, receives), self.proof and self.proof.shifting(sends, receives))
 
     def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
         """Launch all sends and receives as one batch.
@@ -380,15 +402,23 @@ class TorchGroup(NoMemoryAccess):
             self.mesh.await_device(finished)
         _ = self._live_backend
 
-    def _run(self, launch: Launch) -> None:
+    def _run(self, launch: Launch, sampling: Sampling) -> None:
         """Launch an operation, and order the present stream behind it; for gloo, block until it is complete."""
+        if sampling is not None:
+            with sampling:
+                self._run(launch, None)
+            return
         if self.device == CPU:
             work = launch()
             self._wait_until(work.is_completed)
             work.wait()
             return
         with self._guard.launching():
-            launch().wait()
+            with self._launch_lock:
+                if self._backend is None:
+                    raise RuntimeError(ABORTED)
+                work = launch()
+            work.wait()
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
         """Wait until `done()`, up to an operation's timeout; the main thread also serves the links meanwhile."""
@@ -407,7 +437,16 @@ class TorchGroup(NoMemoryAccess):
                 raise DeadlineExceeded(what)
 
     def backend_error(self) -> str:
-        """Return the error that NCCL has told torch's watchdog, as when a network has failed; empty if none."""
+        """Return NCCL's error, as when a network has failed; empty if none.
+
+        NCCL itself is asked first: torch's watchdog stops asking once it has seen a launch in progress.
+        """
+        if self._launch_lock.acquire(blocking=False):  # a launch finds the error by itself
+            try:
+                if self._backend is not None and (error := self._guard.backstop.nccl_error()):
+                    return error
+            finally:
+                self._launch_lock.release()
         get_error = getattr(self._backend, "get_error", None)
         name = "SUCCESS" if get_error is None else get_error().name
         return "" if name == "SUCCESS" else name
@@ -442,10 +481,20 @@ class TorchGroup(NoMemoryAccess):
         self.thread.join(deadline.left_s())
         self._guard.join(deadline.left_s())
 
+    def _await_launch(self) -> bool:
+        """Wait a short while for a launch in progress, and return whether there is none any more."""
+        if is_free := self._launch_lock.acquire(timeout=LAUNCH_TIMEOUT_S):
+            self._launch_lock.release()
+        return is_free
+
     def _abort(self) -> None:
+        """Free the communicator, after the launch in progress if that can be brought to an end."""
         backend = self._backend
         self._backend = None
         if backend is not None:
+            if not self._await_launch():  # it stands behind kernels that never end
+                self._guard.backstop.revoke()
+                self._await_launch()
             with suppress(RuntimeError):  # it has failed already
                 self._guard.backstop.disarm()
                 backend.abort()

@@ -37,11 +37,12 @@ first."""
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
-PROBATION_FILE = "probation"  # exists until the second step is committed: so long a failed job may fall back
+PROBATION_FILE = "probation"  # exists during the first steps: so long a failed job may fall back
 FIXED_PLACES_FILE = "fixed_places"  # see `fix_places`
 BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
 GOING_BACK_FILE = "going_back.json"  # while the workers are restarted, to resume from a checkpoint
 LOST_STATES_FOLDER = "lost_states"  # a file for each restart after a failure that the snapshots did not cover
+NCCL_FAULTS_FOLDER = "nccl_faults"  # see `links/nccl_faults.py`
 REPLAY_ALL_FILE = "replay_all_steps"  # a replay that has skipped steps has gone wrong
 REPLAY_NONE_FILE = "replay_no_steps"  # so has that of all steps before the checkpoint
 SUCCESSION_FOLDER = "succession"  # what the main worker and a survivor leave for its successor

@@ -83,6 +83,13 @@ BACKSTOP = Library(
     signatures={"elaswave_backstop_watch": (None, [_POINTER, _POINTER, _FLAG, _FLAG, _FLAG, _POINTER, _POINTER])},
 )
 
+CRASHES = Library(
+    name="elaswave.base.kernels._crashes",
+    version=1,
+    version_function="elaswave_crashes_version",
+    signatures={"elaswave_crashes_watch": (None, 3 * [ctypes.c_char_p])},
+)
+
 MODULE_SEARCH = Library(
     name="elaswave.base.kernels._module_search",
     version=1,

@@ -447,13 +447,13 @@ class ShardedEngine(LoopEngine):
         return [SideReport(self.rows.snapshots.note_arrival, self.ahead.learn)]
 
     def confirm_results(self) -> None:
-        """Raise PeerLost if a queued collective may have failed; call this before reporting what came of it.
+        """Raise PeerLost if a queued collective may have failed; all call this before reporting what came of it.
 
         In a loop over batches, also check that no other worker still waits to gather or reduce a block of the model.
         """
         if self.rounds.all_batches:
             check_same_block(self.member, self.loop.workers.group, "needs no further block")
-        self.member.carrier.confirm(self.loop.workers.group)
+        self.member.carrier.prove(self.loop.workers.group)
 
     def agree(self) -> bool:
         """Count an agreement and return true, without any message.

@@ -284,6 +284,7 @@ class ShardedGradients(Gradients):
         self._num_elements = 0  # of the trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # by the present members, as each reduction asks
         engine.member.carrier.is_all_to_all = self._is_all_to_all
+        engine.member.carrier.partners_in = lambda group: engine.rows.remote_partners(group.members)
 
     def _axes_with_direct_sends(self) -> list[str]:
         """Return `axes_with_direct_sends` for the present members, cached until they change."""

@@ -287,6 +287,15 @@ class CommittedRows:
             draft, digests={draft.own_part: of_shard}, whole_digest=summaries["state"], weights_digest=weights
         )
 
+    def remote_partners(self, members: tuple[str, ...]) -> list[int]:
+        """Return the ranks on other nodes with which this worker exchanges snapshots in the group of `members`."""
+        group = self._loop.workers.group
+        if not self._engine.kept.units or members != group.members:
+            return []
+        nodes = self.snapshots.nodes()
+        partners = {rank for route in self._routes() if group.rank in route for rank in route}
+        return sorted(rank for rank in partners if nodes[rank] != nodes[group.rank])
+
     def _routes(self) -> tuple[CopyRoute, ...]:
         workers = self._loop.workers
         return copy_routes(workers.domains_of(workers.ids), self.copies, self._engine.grid)

@@ -1,10 +1,12 @@
 """The probation of a job: a failure in its first two steps may be elaswave's, unless the script asked to be elastic.
 
-The script then runs once more as under torchrun. A worker that commits the second step tells its agent. For the agents
-of other nodes, it also removes a file that marks the probation: that works on a full disk, too.
+On GPUs it lasts until NCCL has carried two steps. After a failure, the script runs once more as under torchrun. A
+worker that commits the probation's last step tells its agent. For the agents of other nodes, it also removes a file
+that marks the probation: that works on a full disk, too.
 """
 
 import os
+import signal
 from functools import partial
 from pathlib import Path
 
@@ -40,7 +42,8 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
         return None if was_ended or resume else ExitReport(error=describe_exit(exit_code))
     may_resume = bool(resume) if report.has_resumed is None else report.has_resumed
     has_trained = report.step >= FALLBACK_STEPS_MAX and (report.steps_trained > 0 or not report.is_accumulating)
-    return None if may_resume or has_trained or report.has_finished else report
+    may_be_of_nccl = report.awaits_nccl and bool(report.trace)  # a late refusal saves the state, and ends the job
+    return None if may_resume or (has_trained and not may_be_of_nccl) or report.has_finished else report
 
 
 class Probation:
@@ -66,11 +69,11 @@ class Probation:
             self._has_file = True
 
     def _ask_workers(self) -> None:
-        """End the probation if a worker of this node has committed the job's second step."""
+        """End the probation if a worker of this node has committed its last step."""
         self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
 
     def _is_running(self) -> bool:
-        """Return whether the job is still on probation: no worker, here or on another node, has done two steps."""
+        """Return whether the job is still on probation: no worker, here or on another node, has ended it."""
         self._ask_workers()
         if self._is_over or self._folder is None:
             return False
@@ -85,6 +88,9 @@ class Probation:
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True
             if process.marks.has_become_elastic:
+                is_killed = report is None and exit_code == -signal.SIGKILL
+                if is_killed and (why := self._ranks.service.why_killed(process.worker_id)):  # for a hang
+                    report = ExitReport(error=f"a worker was ended: {why}")
                 self._first_failure = suspicious_failure(exit_code, report, resume_setting())
 
     def note_end_of_job(self, error: str) -> None:

@@ -24,7 +24,7 @@ from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
 
-from elaswave.base import linux
+from elaswave.base import linux, stacks
 from elaswave.base.user_code import is_user_code
 from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
@@ -381,6 +381,7 @@ def run(words: Sequence[str]) -> None:
     """
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     _print_whole_lines()
+    stacks.print_at_crash()
     arrival.seal_if_late()
     trial.install(words)
     main = ModuleType("__main__")

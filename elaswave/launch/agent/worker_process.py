@@ -144,7 +144,7 @@ class WorkerProcess(SubprocessHandler):
 
     @property
     def has_trained(self) -> bool:
-        """Whether the worker has committed the job's second step, or a later one."""
+        """Whether the worker has committed the last step of the job's probation, or a later one."""
         return bool(self.mailbox.newest(Topic.TRAINED))
 
     def poll(self) -> int | None:

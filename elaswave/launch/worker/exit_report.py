@@ -59,6 +59,7 @@ class WorkerStatus:
     is_catching_up: bool = False  # it is a member without the state
     is_replaying: bool = False  # it replays steps that the others have done
     steps_trained: int = 0  # by this process, in all its trainings
+    awaits_nccl: bool = False  # the probation goes on after the first steps, until NCCL has carried some
     is_accumulating: bool = False  # its last step has only added to the gradients, and doesn't count as trained
     has_resumed: bool | None = None  # from a checkpoint of elaswave; None unless it has looked for one
     has_joined_late: bool = False  # others had trained before, for any number of steps

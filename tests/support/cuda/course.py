@@ -16,6 +16,7 @@ if "MISHAPS" in os.environ:
 WORKERS = 2
 STEPS = 8
 KILL_AT = 4
+CACHED_BYTES = 256 << 20
 ACTIVATION_BYTES = 1 << 20  # in `activations_script`, where a whole state is far smaller
 
 
@@ -87,6 +88,9 @@ def _await_view(job, size):
 
 
 def _keep_course(job, step, await_replacement):
+    if str(step) == os.environ.get("FAULTS_AFTER"):
+        for fault in os.environ["NCCL_FAULTS"].split():
+            inject(f"nccl-{fault}")
     for group in (job.member.carrier._groups or {}).values():
         group.thread.join(5)
     if os.environ["ELASWAVE_SPARES"] == "0":

@@ -93,7 +93,7 @@ def run_job(folder, words, *, imports=(), kill_at=0, spares=0, machine=None, sta
     environment = _environment(machine) | variables
     environment |= {"ELASWAVE_RUN_FOLDER": str(folder / "run"), "ELASWAVE_SPARES": str(spares), GRACE_VARIABLE: "0.05"}
     environment.setdefault("ELASWAVE_SPARE_DELAY_S", "1000")
-    environment["ELASWAVE_FALLBACK"] = "0"
+    environment["ELASWAVE_FALLBACK"] = variables.get("ELASWAVE_FALLBACK", "0")
     (folder / "run").mkdir()
     if kill_at:
         (folder / "faults.toml").write_text(KILL.format(kill_at))

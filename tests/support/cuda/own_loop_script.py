@@ -23,6 +23,8 @@ torch.manual_seed(0)
 loader = DataLoader(torch.randn(8 * course.STEPS, 8), 2, shuffle=True, pin_memory=True)
 model = nn.Sequential(nn.Linear(8, 17), nn.Tanh(), nn.Dropout(0.2), nn.Linear(17, 8))
 with ew.join() as job:
+    if "full-cache" in sys.argv:
+        torch.empty(course.CACHED_BYTES, dtype=torch.uint8, device=job.device)
     if "sharded" in sys.argv:
         policy = CPUOffloadPolicy() if "offload" in sys.argv else OffloadPolicy()
         for module in (model[0], model[3], model):
@@ -49,8 +51,12 @@ with ew.join() as job:
                 loss = nn.functional.mse_loss(output, x)
             if "silent" in sys.argv and step.number == course.STEPS - 1 and is_first_of_rank_1:
                 TorchGroup.all_gather = course.die_with_open_sockets  # hosts meet just before each collective
+            if "dies-in-sends" in sys.argv and step.number == course.KILL_AT and is_first_of_rank_1:
+                TorchGroup.shift = course.die
             loss.backward()
             step.log(loss=loss)
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
         course.after_step(job, step.number)
+    if "full-cache" in sys.argv:
+        course.log("reserved", torch.cuda.memory_reserved())

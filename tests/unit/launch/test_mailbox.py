@@ -77,3 +77,13 @@ def test_the_workers_of_another_node_end_the_probation_too(worker_mailbox, tmp_p
     assert probation.concerns_workers()
     end_probation(tmp_path)
     assert not probation.concerns_workers()
+
+
+@pytest.mark.parametrize("why_killed", ["", "it hangs"])
+def test_a_kill_fails_the_probation_only_if_it_has_ended_a_hang(why_killed, worker_mailbox):
+    rank = MagicMock(**{"process.has_trained": False})
+    ranks = MagicMock(**{"service.view": None, "__iter__": lambda _: iter([rank])})
+    ranks.service.why_killed.return_value = why_killed
+    probation = Probation(ranks)
+    probation.note_exit(rank.process, -9, None)
+    assert (probation.fail() is not None) == bool(why_killed)

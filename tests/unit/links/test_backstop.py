@@ -16,7 +16,7 @@ def test_a_thread_that_waits_with_pythons_lock_is_freed(sign, monkeypatch):
     semaphore = (ctypes.c_int64 * 8)()
     libc.sem_init(semaphore, 0, 0)
     monkeypatch.setattr(backstop, "POLL_MS", 1)
-    monkeypatch.setattr(backstop, "_revoke_function", lambda: libc.sem_post)
+    monkeypatch.setattr(backstop, "_nccl_function", lambda _: libc.sem_post)
     monkeypatch.setattr(backstop, "NCCL_BACKSTOP", SimpleNamespace(problem=str, check=str))
     link, peer = socket.socketpair()
     control, agent = socket.socketpair()

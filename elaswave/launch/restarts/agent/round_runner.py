@@ -215,7 +215,7 @@ class RoundRunner:
         if (_are_ranks_pending() and not self._can_all_nodes_fall_back()) or (failure := self.probation.fail()) is None:
             return False
         report, path = failure
-        agent_log.warning("the job has failed before its second step was done; see %s. %s", short_path(path), AGAIN)
+        agent_log.warning("the job has failed in its first steps; see %s. %s", short_path(path), AGAIN)
         self._has_failed_probation = True
         self._history = RestartHistory(error_kind=error_kind_of(report.error), same_errors=SAME_ERRORS_MAX - 1)
         self._fall_back()

@@ -1,7 +1,9 @@
 /* NCCL, with a file for each message.
  *
  * An operation waits for its peers in the call. If one has died or given up, the call succeeds all the same, leaves NaN,
- * and stalls its stream until the communicator is aborted or revoked. */
+ * and stalls its stream until the communicator is aborted or revoked.
+ *
+ * A file `nccl-FAULT` turns a fault on; see `is_on`. None hits the small operations with which a group connects. */
 
 #include "stand_in.h"
 
@@ -11,9 +13,12 @@
 #include <dlfcn.h>
 #include <nccl.h>
 #include <poll.h>
+#include <signal.h>
 #include <sys/random.h>
 
 #define DEFERRED_MAX 4096
+#define CONNECTING_BYTES_MAX 16
+#define SLOW_BATCH_POLLS 200
 #define MEMBER_PATH(path, comm, rank) PATH_IN_FOLDER(path, "nccl-%lx-member-%d", (comm)->id, rank)
 
 /* Never freed, as streams and events point to it. */
@@ -24,7 +29,8 @@ struct ncclComm {
     int pids[GPUS_MAX];
     bool has_given_up;
     _Atomic bool is_released;
-    bool is_freed;
+    _Atomic bool is_freed;
+    _Atomic bool has_error;
 };
 
 typedef struct {
@@ -38,6 +44,19 @@ typedef struct {
 static const size_t WIDTHS[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2}; /* by ncclDataType_t */
 static __thread Receive *deferred;
 static __thread int deferred_count, group_depth;
+
+/* -- faults -------------------------------------------------------------------------------------------------------- */
+
+static bool is_on(const char *fault, size_t size) {
+    PATH_IN_FOLDER(path, "nccl-%s", fault);
+    return size > CONNECTING_BYTES_MAX && file_exists(path);
+}
+
+/* With the fault `unwatched`, torch learns of no error, as after its watchdog has seen a launch in progress. */
+static bool may_hear_of_error(void *caller) {
+    Dl_info place;
+    return !is_on("unwatched", SIZE_MAX) || !dladdr(caller, &place) || !strstr(place.dli_fname, "libtorch");
+}
 
 /* -- messages ------------------------------------------------------------------------------------------------------ */
 
@@ -130,6 +149,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t *created, int size, ncclUniqueId 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t *state) {
     *state = comm->is_released || have_all_come(comm) ? ncclSuccess : ncclInProgress;
     if (*state) usleep(POLL_US); /* torch asks without a pause */
+    if (comm->has_error && may_hear_of_error(__builtin_return_address(0))) *state = ncclRemoteError;
     return 0;
 }
 
@@ -160,8 +180,12 @@ ncclResult_t ncclGroupStart(void) {
 
 ncclResult_t ncclGroupEnd(void) {
     if (--group_depth) return 0;
-    for (Receive *next = deferred; next < deferred + deferred_count; next++)
+    for (Receive *next = deferred; next < deferred + deferred_count; next++) {
+        for (int polls = 0; polls < SLOW_BATCH_POLLS && is_on("slow-batches", next->size); polls++) pause_briefly();
+        if (next->comm->is_freed) stand_in_log("used-after-free", next->comm->size);
         receive_from(next->comm, next->peer, next->to, next->size, next->stream);
+        if (is_on("wrong-sends", next->size)) memset(next->to, 0, next->size);
+    }
     deferred_count = 0;
     return 0;
 }
@@ -195,6 +219,11 @@ ncclResult_t ncclAllGather(const void *from, void *to, size_t count, ncclDataTyp
     size_t size = count * WIDTHS[type];
     for (int peer = 0; peer < comm->size; peer++) send_to(comm, peer, from, size);
     for (int peer = 0; peer < comm->size; peer++) receive_from(comm, peer, to + peer * size, size, stream);
+    if (is_on("crash", size)) raise(SIGSEGV);
+    if (is_on("wrong-all-gathers", size) && comm->rank) memset(to, 0, size);
+    static bool has_had_error;
+    if (is_on("error", size) && !has_had_error) comm->has_error = has_had_error = true;
+    if (is_on("stall", size) || comm->has_error) stall_stream(stream, &comm->is_released);
     return 0;
 }
 
@@ -238,6 +267,7 @@ static ncclResult_t reduce(const void *from, size_t stride, void *to, size_t cou
     for (int peer = 0; peer < comm->size; peer++) send_to(comm, peer, from + peer * stride, size);
     for (int peer = 0; peer < comm->size; peer++) receive_from(comm, peer, rows + peer * size, size, stream);
     ncclResult_t result = reduce_rows(rows, comm->size, to, count, type, operation);
+    if (is_on("wrong-reductions", size)) memcpy(to, rows, size);
     free(rows);
     return result;
 }

@@ -1,0 +1,66 @@
+"""The record of NCCL's crashes and wrong results in a run, which outlives all workers.
+
+Each fault is an empty file in the run folder, as a signal handler can create one. Its name ends with the number of
+workers of which it speaks for one.
+"""
+
+import os
+import shutil
+from fractions import Fraction
+from functools import partial
+from pathlib import Path
+
+from elaswave.base import outages, stacks
+from elaswave.base.background_writes import background
+from elaswave.run.run_folder import NCCL_FAULTS_FOLDER, of_first_training
+
+WRONG_RESULTS = "wrong-results"
+SEPARATOR = "-of-"
+
+
+class NcclFaults:
+    """Records faults of NCCL, and tells whether they rule it out. Without a run folder it knows of none."""
+
+    def __init__(self, run_folder: Path | None) -> None:
+        self._folder = None if run_folder is None else of_first_training(run_folder) / NCCL_FAULTS_FOLDER
+
+    def watch_for_crash(self, worker_id: str, num_workers: int) -> None:
+        """Have a fault recorded if this worker gets a fatal signal inside NCCL, from now on."""
+        if self._folder is not None:
+            stacks.mark_crash_in("nccl", self._folder / f"crash-{worker_id}{SEPARATOR}{num_workers}")
+
+    def note_wrong_results(self) -> None:
+        if self._folder is not None:
+            background.write(self._folder, partial(_create, self._folder / WRONG_RESULTS))
+
+    def forget(self) -> None:
+        """Remove the record, as NCCL has worked since."""
+        if self._folder is not None:
+            background.write(self._folder, partial(shutil.rmtree, self._folder), waits=False)
+
+    def has_crashed(self) -> bool:
+        """Return whether some worker has crashed inside NCCL since it last worked."""
+        return _crashed_share(self._names()) > 0
+
+    def why_ruled_out(self) -> str:
+        """Return why the run must not use NCCL any more; empty if it may.
+
+        Crashes count once they add up to most of the workers: a few are more likely due to their hardware.
+        """
+        names = self._names()
+        if WRONG_RESULTS in names:
+            return "it has given wrong results"
+        return "most workers have crashed inside it" if 2 * _crashed_share(names) > 1 else ""
+
+    def _names(self) -> list[str]:
+        return [] if self._folder is None else outages.attempt(partial(os.listdir, self._folder), list[str]())
+
+
+def _create(path: Path) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.touch()
+
+
+def _crashed_share(names: list[str]) -> Fraction:
+    sizes = (name.rpartition(SEPARATOR)[2] for name in names)
+    return sum((Fraction(1, int(size)) for size in sizes if size.isdecimal() and int(size)), Fraction())
