@@ -182,7 +182,7 @@ class Ranks:
 
         def on_device(own_bytes: torch.Tensor, all_bytes: torch.Tensor, spans: Spans) -> None:
             workers.carrier.order(group, groups, device, lambda via: via(group).all_gather(own_bytes, all_bytes, spans))
-            workers.carrier.confirm(group)
+            workers.carrier.prove(group)
 
         workers.carrier.confirm(group)
         tensors = list[torch.Tensor]()
