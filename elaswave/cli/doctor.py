@@ -8,11 +8,12 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from elaswave.base.file_lock import LEASE_S
 from elaswave.base.formatting import size
@@ -31,8 +32,10 @@ from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
 from elaswave.cli.machine import NOBODY_LISTENS, Machine, inspect_machine
 from elaswave.cli.run import default_workers, script_command
+from elaswave.config.given import given_to_launcher
 from elaswave.control.protocol.secret import NO_FILE
 from elaswave.errors import ConfigError
+from elaswave.launch.command import short_path
 from elaswave.launch.launch_settings import seeds_of
 from elaswave.run import run_folder
 from elaswave.run.run_folder import PARENT_VARIABLE, RUNS
@@ -50,6 +53,7 @@ FREE_SHARE = 0.9  # of an accelerator's memory; if less is free, another process
 SPACE_BYTES_MIN = 256 << 20
 REBUILD = "install gcc, then run `pip install .` in ElasWave's clone again"
 CUDA_PATCHES = ("cuda-internals", "gpu-gate", "nccl-backstop")  # other builds of torch lack their targets
+WITHOUT_NCCL = "or accept far slower steps with ELASWAVE_SETTINGS=--elasticity.collectives=links"
 TRIAL_TIMEOUT_S = 1800
 FAST_CLOCKS = ("tsc", "kvm-clock", "arch_sys_counter", "hyperv_clocksource_tsc_page")
 
@@ -143,8 +147,21 @@ def _software(machine: Machine) -> Iterator[Finding]:
             if is_available
             else "not in this torch; not needed"
         )
-        yield Finding(name, Level.OK, state)
+        problem = "not in this torch" if name == "NCCL" and not is_available and _needs_nccl(machine) else ""
+        yield _failure_if(name, problem, f"install a torch that is built with it, {WITHOUT_NCCL}", state)
     yield from _accelerators(machine)
+
+
+def _num_gpus(machine: Machine) -> int:
+    return sum(kind.startswith("cuda") for kind, _ in machine.accelerators)
+
+
+def _needs_nccl(machine: Machine) -> bool:
+    """Return whether the machine has several GPUs, and the user has chosen no other transport for them."""
+    if _num_gpus(machine) < 2:
+        return False
+    settings = {given.key: given.value for given in given_to_launcher(os.environ)}
+    return settings.get("elasticity.collectives") not in ("links", "gloo")
 
 
 def _accelerators(machine: Machine) -> Iterator[Finding]:
@@ -317,6 +334,27 @@ def _burn_in(seconds: float) -> Iterator[Finding]:
         yield _failure_if("burn-in", problem and f"silent data corruption: {problem}", "take it out of service", good)
 
 
+def _check_gpus(
+    machine: Machine, folder: Path, args: argparse.Namespace, *, can_run: bool
+) -> tuple[list[Finding], dict[str, Any]]:
+    """Try NCCL if jobs need it and `can_run`; return the findings, and the report's entry about the GPUs."""
+    from elaswave.cli import doctor_gpus, doctor_script  # these need torch
+
+    gpus = doctor_gpus.describe_gpus()
+    workers = min(_num_gpus(machine), args.workers or _num_gpus(machine))
+    if not (can_run and workers > 1 and _needs_nccl(machine)):
+        return [], gpus
+    drill = doctor_gpus.run_drill(folder, workers, args.timeout)
+    remedy = f"run this again with NCCL_DEBUG=INFO, and read nccl/output.log beside the report; {WITHOUT_NCCL}"
+    good = f"its results on {workers} GPUs agree with the built-in transport"
+    findings = [_failure_if("NCCL job", "" if drill.has_carried else drill.problem, remedy, good)]
+    if drill.has_carried:
+        findings.append(
+            _failure_if("NCCL abort", drill.problem, remedy, "survivors of a kill go on, and use NCCL again")
+        )
+    return findings, gpus | {"output": doctor_script.lines_to_report(drill.run)}
+
+
 def _print_findings(findings: Sequence[Finding]) -> None:
     width = max((len(finding.what) for finding in findings), default=0)
     for finding in findings:
@@ -350,17 +388,57 @@ def _program_of(args: argparse.Namespace) -> str | None:
     return found and os.path.abspath(found)
 
 
-def _try_script(args: argparse.Namespace, words: Sequence[str], findings: Sequence[Finding]) -> int:
-    """Print the machine's warnings, try the script's first steps in a new folder, and return the exit status."""
+def _try_script(
+    args: argparse.Namespace,
+    words: Sequence[str],
+    folder: Path,
+    findings: Sequence[Finding],
+    entries: Mapping[str, Any],
+) -> int:
+    """Print the machine's warnings, try the script's first steps in `folder`, and return the exit status.
+
+    `entries` go into the report.
+    """
     from elaswave.cli.doctor_script import run_trial  # these need torch
     from elaswave.cli.trial_runs import Trial
 
     if not args.json:
         _print_findings([finding for finding in findings if finding.level is not Level.OK])
-    folder = run_folder.create(Path(args.runs, "doctor"), Path(args.script).stem, option="--runs").resolve()
     trial = Trial(words=words, workers=args.workers or default_workers(), folder=folder, timeout_s=args.timeout)
     is_command = _program_of(args) is not None
-    return run_trial(trial, [*map(asdict, findings)], is_command=is_command, workers=args.workers, as_json=args.json)
+    return run_trial(trial, entries, is_command=is_command, workers=args.workers, as_json=args.json)
+
+
+def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, findings: Sequence[Finding]) -> int:
+    """Try the GPUs and the script as far as the findings allow, print the verdict, and return the exit status."""
+    can_run = not any(finding.level is Level.FAILURE for finding in findings)
+    folder = None
+    entries = dict[str, Any]()
+    if (words and can_run) or (_num_gpus(machine) and (machine.free_bytes or 0) >= run_folder.SPACE_BYTES):
+        name = Path(args.script or "gpus").stem
+        folder = run_folder.create(Path(args.runs, "doctor"), name, option="--runs").resolve()
+    if folder is not None and _num_gpus(machine):
+        of_nccl, entries["gpus"] = _check_gpus(machine, folder, args, can_run=can_run)
+        findings = [*findings, *of_nccl]
+    entries["findings"] = [*map(asdict, findings)]
+    failures = sum(finding.level is Level.FAILURE for finding in findings)
+    warnings = sum(finding.level is Level.WARNING for finding in findings)
+    if folder is not None and words and not failures:
+        return _try_script(args, words, folder, findings, entries)
+    report = {"ok": not failures, **entries}
+    verdict = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
+    verdict += f"; warnings: {warnings}" if warnings else ""
+    if folder is not None:
+        from elaswave.cli.doctor_script import REPORT_FILE, write_report  # needs torch
+
+        report = write_report(folder / REPORT_FILE, report, words, os.environ)
+        verdict += f"\nto attach to a bug report: {short_path(folder / REPORT_FILE)}"
+    if args.json:
+        print(json.dumps(report))
+    else:
+        _print_findings(findings)
+        print(f"\n{verdict}")
+    return int(failures > 0)
 
 
 def run(argv: Sequence[str]) -> int:
@@ -387,20 +465,11 @@ def run(argv: Sequence[str]) -> int:
     if args.port is not None:
         preflight.check_port(args.port)
     seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)
-    findings = judge(inspect_machine(Path(args.runs).absolute(), args.port, seeds))
+    machine = inspect_machine(Path(args.runs).absolute(), args.port, seeds)
+    findings = judge(machine)
     findings += tuple(patch_findings())
     if args.burn_in is not None and not any(
         finding.level is Level.FAILURE for finding in findings if finding.what == "torch"
     ):
         findings += tuple(_burn_in(args.burn_in))
-    failures = sum(finding.level is Level.FAILURE for finding in findings)
-    warnings = sum(finding.level is Level.WARNING for finding in findings)
-    if words and not failures:
-        return _try_script(args, words, findings)
-    if args.json:
-        print(json.dumps({"ok": not failures, "findings": [asdict(finding) for finding in findings]}))
-        return int(failures > 0)
-    _print_findings(findings)
-    verdict = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
-    print(f"\n{verdict}" + (f"; warnings: {warnings}" if warnings else ""))
-    return int(failures > 0)
+    return _conclude(args, words, machine, findings)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch.utils._pytree import tree_map_only
@@ -41,18 +42,19 @@ from elaswave.launch.worker.trial_course import STEPS
 
 REPORT_FILE = "report.json"
 ERROR_LINES = 60  # of a run that has failed
+ERROR_START = re.compile(r"Traceback \(most|Native stack of|Fatal Python error")
 SECRET_LENGTH_MIN = 6  # shorter values, such as those of switches, would blank out unrelated text
 CREDENTIALS = re.compile(r"(?<=://)[^/\s@]+(?=@)|\bhf_[A-Za-z0-9]{20,}|(?<=Bearer )\S+")
 
 
 def run_trial(
-    typed: Trial, findings: Sequence[Mapping[str, Any]], *, is_command: bool, workers: int | None, as_json: bool
+    typed: Trial, of_machine: Mapping[str, Any], *, is_command: bool, workers: int | None, as_json: bool
 ) -> int:
     """Run all trials of a script, write and print the report, and return the exit status.
 
     Args:
         typed: the trial of the command as the user has typed it.
-        findings: the results of the machine's checks, which go into the report.
+        of_machine: the report's entries about the machine and its checks.
         is_command: it is a toolkit's command, so the script that its workers run must be found first.
         workers: None unless the user has chosen their number.
     """
@@ -65,21 +67,18 @@ def run_trial(
             rows.append(command_row)
         preflight.check_torch(trial.words)
         rows += _examine(trial, runs)
-        cleaned = partial(without_secrets, words=[*typed.words, *trial.words], environment=dict(os.environ))
+        environment = dict(os.environ)
     is_ok = not any(row.is_problem for row in rows)
-    packages = sorted({name.split()[0] for name in TESTED})
     report = {
         "ok": is_ok,
         "command": redacted(typed.words),
         "workers": trial.workers,
         "table": [*map(asdict, rows)],
-        "output": {name: _lines_to_report(run) for name, run in runs.items()},
-        "releases": {"elaswave": __version__, **{package: installed(package) for package in packages}},
-        "findings": list(findings),
+        "output": {name: lines_to_report(run) for name, run in runs.items()},
+        **of_machine,
     }
-    report = tree_map_only(str, cleaned, report)
     path = trial.folder / REPORT_FILE
-    path.write_text(json.dumps(report, indent=1) + "\n")
+    report = write_report(path, report, [*typed.words, *trial.words], environment)
     if as_json:
         print(json.dumps(report))
     else:
@@ -88,6 +87,18 @@ def run_trial(
         print(conclusion(rows, short_path(trial.folder)))
         print(f"to attach to a bug report: {short_path(path)}")
     return int(not is_ok)
+
+
+def write_report(
+    path: Path, entries: Mapping[str, Any], words: Sequence[str], environment: Mapping[str, str]
+) -> dict[str, Any]:
+    """Write and return a report with these entries and the releases, without the secrets of a command."""
+    packages = sorted({name.split()[0] for name in TESTED})
+    releases = {"elaswave": __version__, **{package: installed(package) for package in packages}}
+    cleaned = partial(without_secrets, words=words, environment=environment)
+    report = tree_map_only(str, cleaned, {**entries, "releases": releases})
+    path.write_text(json.dumps(report, indent=1) + "\n")
+    return report
 
 
 def _examine(trial: Trial, runs: dict[str, TrialRun]) -> Iterator[Row]:
@@ -178,13 +189,13 @@ def _training_rows(
     yield from cost_rows(stock, ours, fast)
 
 
-def _lines_to_report(run: TrialRun) -> list[str]:
+def lines_to_report(run: TrialRun) -> list[str]:
     """Return the lines of a run's output that go into the report: elaswave's own, and those around an error.
 
     The rest of what the script prints may be private.
     """
     lines = run.output.splitlines()
-    start = next((number for number, line in enumerate(lines) if "Traceback (most" in line), len(lines))
+    start = next((number for number, line in enumerate(lines) if ERROR_START.search(line)), len(lines))
     of_errors = {*range(start, start + ERROR_LINES)}
     if run.problem:
         of_errors.update(range(len(lines) - ERROR_LINES, len(lines)))

@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -20,12 +20,13 @@ from elaswave.cli.run import job_variables
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.config.given import SETTINGS_VARIABLE
 from elaswave.control.protocol.secret import variables_on_one_machine
+from elaswave.faults.scenario import FAULTS
 from elaswave.launch import bootstrap, seal
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
 from elaswave.launch.agent.worker_process import USES_FORK_SERVER, without_own_settings
 from elaswave.launch.command import Command, program_words
-from elaswave.launch.launch_settings import UNPATCHED, free_port
+from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, UNPATCHED, free_port
 from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.trial import PLAN_VARIABLE, Measurement, read_measurements
 from elaswave.launch.worker.trial_course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones
@@ -150,6 +151,27 @@ class Trial:
         """
         return self._run_job(replace(self._plan("main-killed"), kill=kill), f"--elasticity.min_workers={self.workers}")
 
+    def until(self, name: str, settings: str, is_done: Callable[[History], bool]) -> TrialRun:
+        """Run one of ElasWave's own scripts until `is_done`, with `settings` in place of the user's, and no sandbox."""
+        parent = self.folder / name
+        folder = run_folder.create(parent, "trial", option="--runs")
+        job = self._job_spec(folder, job_variables(folder, spares=0, faults=None) | {SETTINGS_VARIABLE: settings})
+        of_user = CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, FAULTS
+        environment = {key: value for key, value in agent_environment(job).items() if not key.startswith(of_user)}
+        log = parent / "output.log"
+        launcher = _start(torchrun_words(job, 0), environment, log, None)
+        deadline = Deadline(self.timeout_s)
+        problem = ""
+        try:
+            while not (is_done(history := _history(parent)) or problem):
+                try:
+                    problem = f"has ended with status {launcher.wait(POLL_S)}"
+                except subprocess.TimeoutExpired:
+                    problem = f"has not done its steps within {self.timeout_s:g} s" if deadline.passed() else ""
+        finally:
+            self.end_processes(launcher)
+        return TrialRun(training=None, history=history, output=log.read_text(errors="replace"), problem=problem)
+
     def _plan(self, name: str) -> TrialPlan:
         return TrialPlan(folder=str(self.folder / name), timeout_s=self.timeout_s)
 
@@ -163,18 +185,21 @@ class Trial:
                 faults.write_text(KILL.format(rank=plan.kill.rank, step=plan.kill.step))
                 variables = job_variables(folder, spares=None, faults=str(faults))
             variables[SETTINGS_VARIABLE] = f"{os.environ.get(SETTINGS_VARIABLE, '')} {setting}"
-            program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
-            job = JobSpec(
-                run_id=folder.name,
-                workers=(self.workers,),
-                port=free_port(),
-                log_dir=str(folder / "logs"),
-                started_by=replace(Command.of(program, self.words, os.environ), is_elaswave=True),
-                command=tuple(self.words),
-                environment={**self._own_variables(), **variables, **sandbox},
-            )
+            job = self._job_spec(folder, variables | sandbox)
             environment = self._variables_for_cpus() | agent_environment(job)
             return self._run(plan, torchrun_words(job, 0), environment, self.server)
+
+    def _job_spec(self, folder: Path, variables: Mapping[str, str]) -> JobSpec:
+        program = [*program_words("elaswave", "elaswave"), "run", f"--workers={self.workers}"]
+        return JobSpec(
+            run_id=folder.name,
+            workers=(self.workers,),
+            port=free_port(),
+            log_dir=str(folder / "logs"),
+            started_by=replace(Command.of(program, self.words, os.environ), is_elaswave=True),
+            command=tuple(self.words),
+            environment={**self._own_variables(), **variables},
+        )
 
     def _own_variables(self) -> dict[str, str]:
         """Return the variables that mark a trial run's processes for the cleanup, and keep its trackers offline."""

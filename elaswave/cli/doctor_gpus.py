@@ -1,0 +1,77 @@
+"""What `elaswave doctor` does on NVIDIA GPUs: it describes them, and tries NCCL and its abort in a small job."""
+
+import contextlib
+import os
+import re
+import subprocess
+from collections import Counter
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+
+from elaswave.base.log import log
+from elaswave.cli.trial_runs import Trial, TrialRun
+from elaswave.cli.trial_table import describe_failure
+from elaswave.config import Collectives
+from elaswave.core.carrier import FALLS_BACK, PROVED_STEPS
+from elaswave.run.monitor.history import History
+
+DRILL = ("-m", "elaswave.cli.doctor_drill")
+DRILL_TIMEOUT_S = 300.0
+QUERY_TIMEOUT_S = 30.0
+TERMINAL_STYLE = re.compile(r"\x1b\[[\d;]*m")
+
+
+class Drill(NamedTuple):
+    run: TrialRun
+    has_carried: bool  # NCCL has passed its probation before the kill
+    problem: str  # empty if it has done so again after the kill
+
+
+def run_drill(folder: Path, workers: int, timeout_s: float) -> Drill:
+    """Run a job on NCCL until it has survived a kill, or until anything else goes wrong."""
+    log.info(f"a job on {workers} GPUs, with a worker killed while the others wait in NCCL")
+    trial = Trial(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
+    settings = f"--elasticity.collectives=nccl --elasticity.min_workers={workers}"
+    run = trial.until("nccl", settings, lambda history: bool(_mishap(history)) or _proved_views(history, workers) > 1)
+    problem = _mishap(run.history) or (run.problem and describe_failure(run.problem, run.output))
+    return Drill(run, _proved_views(run.history, workers) > 0, problem)
+
+
+def _proved_views(history: History, workers: int) -> int:
+    """Return in how many views NCCL has carried the steps of its probation for all workers."""
+    commits = Counter(commit.epoch for commit in history.commits if commit.collectives == Collectives.NCCL)
+    return sum(count >= PROVED_STEPS * workers for count in commits.values())
+
+
+def _mishap(history: History) -> str:
+    """Return NCCL's first failure, or that more workers have died than the one that should; else empty."""
+    errors = (note.text.partition(f". {FALLS_BACK}")[0] for note in history.notes if FALLS_BACK in note.text)
+    num_dead = len({death.worker_id for death in history.deaths})
+    return next(errors, f"{num_dead} workers have died or hung" if num_dead > 1 else "")
+
+
+def describe_gpus() -> dict[str, Any]:
+    """Return the GPUs' models, connections, software and settings, without their serial numbers."""
+    has_nccl = torch.distributed.is_available() and torch.distributed.is_nccl_available()
+    return {
+        "devices": [
+            {"name": gpu.name, "capability": f"{gpu.major}.{gpu.minor}", "memory_bytes": gpu.total_memory}
+            for gpu in map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
+        ],
+        "topology": _ask_nvidia_smi("topo", "-m"),
+        "driver": sorted({*_ask_nvidia_smi("--query-gpu=driver_version", "--format=csv,noheader")}),
+        "cuda": torch.version.cuda,
+        "nccl": ".".join(map(str, torch.cuda.nccl.version())) if has_nccl else None,
+        "variables": {name: value for name, value in os.environ.items() if name.startswith(("NCCL_", "TORCH_NCCL_"))},
+    }
+
+
+def _ask_nvidia_smi(*arguments: str) -> list[str]:
+    """Return the lines that nvidia-smi prints; none if it is missing, fails or hangs."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        command = ["nvidia-smi", *arguments]
+        done = subprocess.run(command, capture_output=True, errors="replace", check=True, timeout=QUERY_TIMEOUT_S)
+        return TERMINAL_STYLE.sub("", done.stdout).expandtabs().splitlines()
+    return []
