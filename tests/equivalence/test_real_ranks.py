@@ -118,9 +118,10 @@ def test_a_gather_of_a_device_travels_by_nccl_and_an_aborted_one_changes_no_bit(
     variables = {"script": GATHERS, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
     order = tmp_path / "die"
     order.touch()
-    killed = run(tmp_path / "killed", DIES_IN_GATHER=str(order), FAILS_AFTER="4", **variables)
+    killed = run(tmp_path / "killed", DIES_IN_GATHER=str(order), FAILS_AFTER="5", **variables)
     assert not order.exists()
-    assert {*re.findall(r"COPIED (-?\d+);", killed.partition("died: SIGKILL")[0])} == {"0"}, killed
+    copied = re.findall(r"COPIED (-?\d+);", killed.partition("died: SIGKILL")[0])
+    assert copied[-3:] == ["0"] * 3, killed  # NCCL's first two steps copy samples
     by_links = run(tmp_path / "links", ELASWAVE_SETTINGS="--elasticity.collectives=links", **variables)
     assert "COPIED" not in by_links
     assert results_in(killed) == results_in(by_links) != {}, killed
