@@ -39,7 +39,7 @@ from elaswave.state.states import WHOLE, ShardedLeaf
 
 FSDP_RESHARDING = Patch(
     name="fsdp-resharding",
-    reads=("gc:get_objects",),
+    reads=("gc:get_objects", "torch.distributed.distributed_c10d:_unregister_all_process_groups"),
     reason=(
         "torch can't reshard a model in place. This sets the private fields of FSDP2's units, device meshes and "
         "DTensors, changes their classes, and searches the heap for them."
@@ -78,6 +78,8 @@ def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
     FSDP_RESHARDING.check()
     if dist.is_initialized():
         dist.destroy_process_group()
+    distributed_c10d._world.pg_names.clear()  # groups of a framework's ranks take other names when they are next used
+    distributed_c10d._unregister_all_process_groups()
     if BACKEND not in dist.Backend.backend_list:
         devices = ["cpu", *({accelerator.type} if (accelerator := torch.accelerator.current_accelerator()) else ())]
         dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)

@@ -308,7 +308,8 @@ class World:
     @property
     def has_other_ranks(self) -> bool:
         """Whether other ranks have values that this worker lacks."""
-        return self.place is not Place.ALONE and not self._has_all_batches
+        place = self.place
+        return place is Place.BATCH or (place is Place.OUTSIDE and not self._has_all_batches)
 
     # -- size and rank -----------------------------------------------------------------------------------------
 

@@ -28,7 +28,9 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
-    Fault("reductions in place or with gradients, and a collator's rank", PROCESS_GROUP, Trait.FRAMEWORK),
+    Fault("reductions in place or with gradients", PROCESS_GROUP, Trait.FRAMEWORK),
+    Fault("the rank in a collator or compute_metrics, and is_last_process", PROCESS_GROUP, Trait.FRAMEWORK),
+    Fault("gathered gradients in an epoch's last round", PROCESS_GROUP, Trait.FRAMEWORK),
     Fault("decisions by a collective while a rank had no worker", STAND_INS, Trait.FRAMEWORK),
     Fault("values read from gradients or weights in the step of a failure", STAND_INS, Trait.SCRIPT_LOOP),
     Fault(

@@ -8,6 +8,11 @@ from elaswave.script.loop.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "ignores the result": "reductions in place",
+    "a term of its loss": "with gradients",
+    "in a collator": "collator",
+    "is_last_process": "is_last_process",
+    "an autograd function": "gathered gradients",
     "counts its steps": "that has shrunk",
     "for lack of a rank": "for lack of a rank",
     "steers its training": "decisions by a collective",
@@ -28,6 +33,7 @@ TOLD_AS_FAULT = {
 }
 """Words of a row, and those of the line."""
 TOLD_ELSEWHERE = (
+    "streams shards",
     *("sums over the ranks", "maximum or minimum", "eval_loss", "collects outputs", "set_epoch", "parallel_mode"),
     *("by the world size", "gathers or reduces", "shuffle=True", "limit_train_batches", "drop_last"),
     *("accumulates gradients", "num_items_in_batch", "isn't finite", "own `training_step`"),
