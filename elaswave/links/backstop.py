@@ -11,6 +11,7 @@ import select
 import threading
 import time
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from elaswave.base.clock import Deadline
@@ -41,6 +42,7 @@ class _PollRequest(ctypes.Structure):
     _fields_ = [("fd", ctypes.c_int), ("events", ctypes.c_short), ("revents", ctypes.c_short)]
 
 
+@cache
 def _nccl_function(name: str) -> Any:
     """Return a function of the NCCL that torch calls, perhaps a preloaded one; None if it has none."""
     with contextlib.suppress(OSError, AttributeError):

@@ -656,9 +656,9 @@ class World:
     def expect_collective_in_backward(self) -> None:
         """Keep the workers' group free in this step's backward passes, as a collective may come there."""
         loop = self._loop
-        is_training = loop is not None and loop.status.is_computing and loop.status.open_batch is not None
-        is_training &= self._imitated is None
-        if loop is not None and is_training and loop.engine.computes_alone and not loop.is_catching_up:
+        if loop is None or self._imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
+            return
+        if loop.status.is_computing and loop.status.open_batch is not None:
             loop.gradients.open().discard_overlapped()
 
     def check_gathered_gradients(self) -> None:
