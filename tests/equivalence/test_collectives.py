@@ -57,7 +57,7 @@ OWN_PARALLELISM = {
     "a collective in a collator": "import functools; "
     "globals().update(DataLoader=functools.partial(DataLoader, collate_fn=lambda rows: summed(torch.stack(rows))))",
 }
-IN_CI = ("DDP", "ZeroRedundancyOptimizer", "DistributedSampler")
+IN_CI = ("DDP", "ZeroRedundancyOptimizer", "DistributedSampler", "a collective in a collator")
 
 
 @pytest.mark.parametrize("name", [name if name in IN_CI else slow(name) for name in OWN_PARALLELISM])
@@ -66,7 +66,6 @@ def test_a_script_that_needs_a_group_of_processes_falls_back(name, job: TrainJob
     assert len(results(job)) == 1
 
 
-@pytest.mark.slow
 def test_a_subgroup_beside_which_a_rank_has_none_falls_back(job: TrainJob):
     output = run(job, "accelerate", workers=3, BEFORE="dist.new_group([0, 1])")
     assert re.search(rf"no group of their own.*{FALLS_BACK}", output), output

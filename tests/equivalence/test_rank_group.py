@@ -37,8 +37,6 @@ def test_subgroups_a_trigger_and_a_collators_rank_give_what_torchrun_gives(healt
     assert is_close(healthy["weights"], stock["weights"])
 
 
-@pytest.mark.parametrize(
-    "kill", ["2 7 batch", *(pytest.param(kill, marks=pytest.mark.slow) for kill in ("0 5 first", "2 6 first"))]
-)
+@pytest.mark.parametrize("kill", ["2 7 batch", "0 5 first", "2 6 first"])
 def test_a_kill_changes_no_bit_and_loses_no_trigger(kill, healthy, tmp_path):
     assert run(tmp_path, KILL=kill) == healthy
