@@ -52,6 +52,7 @@ nav:
       - trl.md
       - toolkits.md
       - torchtitan.md
+      - loaders.md
       - evaluation.md
       - parity.md
   - Operate:

@@ -206,7 +206,7 @@ TRAINER_INTERNALS = Patch(
         "transformers.trainer:Trainer.{_init_training_state, _inner_training_loop, _prepare_for_training, "
         "_finalize_training, _move_model_to_device, _evaluate, _maybe_log_save_evaluate, _clip_grad_norm, "
         "_get_grad_norm, _get_learning_rate, _track_num_input_tokens, _get_num_items_in_batch, _get_dataloader, "
-        "_save_checkpoint, "
+        "_save_checkpoint, _save, "
         "_save_optimizer_and_scheduler, _load_from_checkpoint, _load_optimizer_and_scheduler, _load_best_model, "
         "_tr_loss, _total_loss_scalar, _globalstep_last_logged, _initial_num_input_tokens_seen, _train_batch_size}",
         "transformers.training_args:TrainingArguments._n_gpu",
@@ -291,7 +291,7 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.trainer.setup:_init_debugging_flags._val_check_time_interval",
         "lightning.pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector._layer_sync",
         "lightning.pytorch.trainer.connectors.data_connector:{_get_distributed_sampler, _parse_num_batches, "
-        "_DataConnector._resolve_sampler, _DataConnector._requires_distributed_sampler}",
+        "_request_dataloader, _DataConnector._resolve_sampler, _DataConnector._requires_distributed_sampler}",
         "lightning.pytorch.strategies.ddp:DDPStrategy.{_process_group_backend, _configure_launcher}",
         "lightning.fabric.strategies.ddp:DDPStrategy.{_process_group_backend, _configure_launcher, "
         "_backward_sync_control}",
@@ -299,7 +299,8 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.core.module:LightningModule.{_current_fx_name, _device, _device_mesh, "
         "_on_before_batch_transfer}",
         "lightning.pytorch.loops.loop:_Loop.{_restarting, _loaded_from_state_dict, _resuming_from_checkpoint}",
-        "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher}",
+        "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher, "
+        "_data_source}",
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor}",
         "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization.{_optimizer_step, _optimizer_zero_grad}",
         "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _stage, "

@@ -30,12 +30,18 @@ from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
-from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods
-from elaswave.integrations.trainer.attributes import replaced
-from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in, writing_own_files
-from elaswave.integrations.trainer.data import EpochData, position_without_skip, prepare_whole
+from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
+from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.checkpoint_shards import (
+    finished_checkpoint,
+    mark_as_being_written,
+    shards_in,
+    writing_own_files,
+)
+from elaswave.integrations.trainer.data import EpochData, position_without_skip
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
+from elaswave.integrations.trainer.loaders import Preparation, hook_of, loader_for_job
 from elaswave.integrations.trainer.model_parallel import check_early_evaluation, create_accelerator
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
@@ -105,12 +111,25 @@ class Elastic(_AnyTrainer):
 
     def create_accelerator_and_postprocess(self) -> None:
         self.__sharding = create_accelerator(self, self.__sharding, super().create_accelerator_and_postprocess)
-        self.accelerator.dataloader_config.dispatch_batches = False  # the default is True for iterable data
-        self.accelerator.prepare_data_loader = partial(prepare_whole, self.accelerator.prepare_data_loader)
+        Preparation.of(self.accelerator, self.__group_size)
+
+    @property
+    def __preparation(self) -> Preparation:
+        """The preparation of loaders, also of an accelerator that a subclass has made itself."""
+        return Preparation.of(self.accelerator, self.__group_size)
+
+    @property
+    def __group_size(self) -> int:
+        return self.__sharding.group_size if self.__sharding else 1
+
+    def get_train_dataloader(self) -> Any:
+        """Return the training loader; in an unedited script, that of this rank."""
+        with self.__preparation.for_training():
+            return super().get_train_dataloader()
 
     def _get_dataloader(self, *args: Any, **more: Any) -> Any:
-        """Create a loader as for a single process, so that every worker has the same loader."""
-        with world.alone():
+        """Create a loader. One that has the batches of all ranks is made as by a single process."""
+        with nullcontext() if self.__preparation.is_for_rank else world.alone():
             return super()._get_dataloader(*args, **more)
 
     def _move_model_to_device(self, model: Any, device: Any) -> None:
@@ -238,28 +257,38 @@ class Elastic(_AnyTrainer):
         computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint)
         self.__scales.generation = computation.resume(saved)
         self.__computation = computation
-        load_alone = world.alone()(self.get_train_dataloader)  # a subclass may divide the data by rank there
-        with computation.training(), replaced(self, get_train_dataloader=load_alone), without_gather_of_loss():
+        position = (saved.get("position") or {}) if saved else None
+        self.__loads_by_rank = (
+            bool(launched.unedited_script)
+            and not isinstance(computation, rollouts.Rollouts)
+            and self.__runtime.may_load_by_rank(position, [self.model])
+        )
+        if self.__loads_by_rank:
+            load = self.__preparation.for_training()(self.get_train_dataloader)
+            self.__hook = hook_of(self, load)
+        else:
+            refuse_split_batches(self.args, self.__workers)
+            load = world.alone()(self.get_train_dataloader)
+        with computation.training(), replaced(self, get_train_dataloader=load), without_gather_of_loss():
             return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
-        """Let the Trainer count its steps and epochs, with steps that have the batches of all workers."""
-        self.__loader = self.__computation.loader(dataloader)
-        self.__data = EpochData(self.__loader, self.__workers, self.__sharding.group_size if self.__sharding else 1)
-        job_args = copy.copy(args)
-        job_args.gradient_accumulation_steps = self.__computation.batches_per_step
-        with world.alone():
-            return super().set_initial_training_values(job_args, self.__data.as_counted())
+        """Choose the loader whose batches the job shares out, and let the Trainer count its steps and epochs."""
+        own = self.__loader = self.__computation.loader(dataloader)
+        shared = loader_for_job(own, self.__hook, self.__group_size) if self.__loads_by_rank else own
+        self.__data = EpochData(shared, self.__workers, self.__group_size, loads_by_rank=self.__loads_by_rank)
+        if self.__computation.micro_steps > 1:
+            args = copy.copy(args)
+            args.gradient_accumulation_steps //= self.__computation.micro_steps
+        return super().set_initial_training_values(args, self.__data.as_counted(own))
 
     def get_total_train_batch_size(self, args: Any) -> int:
         """Return the number of samples in a step, over all workers.
 
-        `set_initial_training_values` passes a copy of the arguments whose accumulation counts the batches of the whole
-        job.
+        `set_initial_training_values` may pass a copy of the arguments, which counts several micro-steps as one batch.
         """
-        if args is self.args or self.__computation is None:
-            return super().get_total_train_batch_size(args)
-        return self._train_batch_size * args.gradient_accumulation_steps * self.__computation.micro_steps
+        is_copy = args is not self.args and self.__computation is not None
+        return super().get_total_train_batch_size(args) * (self.__computation.micro_steps if is_copy else 1)
 
     def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, resume: Any, trial: Any) -> Any:
         """Enter the job together with the other workers, and wait for the first step.
@@ -402,7 +431,7 @@ class Elastic(_AnyTrainer):
         self.__update_weights(model)
         leave_if_abandoned(self.__job)
         self.state.global_step += 1
-        self.state.epoch = step.epoch + step.batches.stop / steps_in_epoch
+        self.state.epoch = step.epoch + math.ceil(step.batches.stop / self.__data.data_ranks) / steps_in_epoch
         role.claim_main_task(do_all_wait=False)  # callbacks may write
         self.__update_role()
         self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
@@ -539,8 +568,27 @@ class Elastic(_AnyTrainer):
             super()._load_from_checkpoint(checkpoint)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        """Save a checkpoint. A script's own way to save the model runs on every rank, and the rest on the main one."""
         self.store_flos()
-        self.__save_on_main(model, trial)
+        if launched.unedited_script and overrides(self, "save_model", "_save"):
+            self.__save_model_on_all()
+            self.__save_on_main(model, trial, has_model=True)
+        else:
+            self.__save_on_main(model, trial)
+        leave_if_abandoned(self.__job)
+
+    def __save_model_on_all(self) -> None:
+        """Call `save_model` for a checkpoint on every worker, once that is marked as unfinished, and wait for all."""
+        folder = self.__checkpoint_folder
+        files = self.__sharded_files
+        with nullcontext() if files is None else files.for_checkpoint():
+            if role.claim_main_task():
+                self.__runtime.confirm_owner()
+                mark_as_being_written(folder)
+            role.pass_barrier()
+            self.save_model(str(folder), _internal_call=True)
+        role.pass_barrier()
+        self.__runtime.wait_for_workers()
         leave_if_abandoned(self.__job)
 
     def __replace_lost_checkpoint(self, model: Any, step: Step, trial: Any) -> None:
@@ -550,16 +598,17 @@ class Elastic(_AnyTrainer):
         """
         ShardedRuntime(self.__job).replace_lost_save(step, partial(self._save_checkpoint, model, trial))
 
-    def __save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False) -> None:
+    def __save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False, has_model: bool = False) -> None:
         """Save a checkpoint: the main worker writes the Trainer's files, and each worker adds its shard, if any.
 
-        If the main worker fails meanwhile, the next one writes.
+        If the main worker fails meanwhile, the next one writes. With `has_model`, `save_model` has run already.
         """
         self.__scales.update_from_job()
 
         def save_checkpoint() -> dict[str, Any]:
             self.__update_role()
-            self.__write_checkpoint(model, trial)
+            with replaced(self, save_model=lambda *_, **__: None) if has_model else nullcontext():
+                self.__write_checkpoint(model, trial)
             return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
         if (files := self.__sharded_files) is None:
@@ -568,7 +617,9 @@ class Elastic(_AnyTrainer):
             return
         folder = self.__checkpoint_folder
         saved = dict[str, Any]()
-        files.save_checkpoint(lambda: saved.update(save_checkpoint()), folder, is_at_stop=is_at_stop)
+        files.save_checkpoint(
+            lambda: saved.update(save_checkpoint()), folder, is_at_stop=is_at_stop, has_model=has_model
+        )
         vars(self.state).update(self.__job.on_main(lambda: saved) or {})
         files.save_shards(folder, is_at_stop=is_at_stop)
 

@@ -494,9 +494,7 @@ def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
 
     `takes_sharded`: the engine accepts sharded parameters.
     """
-    for name, layer in module.named_modules():
-        if isinstance(layer, nn.SyncBatchNorm):
-            raise NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")
+    for layer in module.modules():
         if isinstance(layer, nn.parallel.DistributedDataParallel) or type(layer).__name__ == "FullyShardedDataParallel":
             reason = "is a wrapper, whose place elaswave takes"
             raise NotElastic("model", type(layer).__name__, reason, "keep the plain module")

@@ -1,4 +1,4 @@
-"""An unedited script of Accelerate with three ranks that uses subgroups, a trigger, and its rank in a collator.
+"""An unedited script of Accelerate with 3 ranks that uses subgroups, SyncBatchNorm, a trigger, and a collator's rank.
 
 KILL names a rank, a step and a place, at which that rank kills itself once.
 """
@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.nn
 from accelerate import Accelerator
+from support.cpu_sync_batch_norm import SyncBatchNorm
 
 accelerator = Accelerator(cpu=True)
 own_group, _ = dist.new_subgroups_by_enumeration([[0], [1, 2]])
@@ -28,7 +29,7 @@ def collate(rows):
 
 
 torch.manual_seed(0)
-model = torch.nn.Linear(3, 2)
+model = torch.nn.Sequential(torch.nn.Linear(3, 4), SyncBatchNorm(4), torch.nn.Linear(4, 2))
 loader = torch.utils.data.DataLoader(torch.randn(96, 3), 2, collate_fn=collate)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader)
 for step, x in enumerate(loader, 1):
@@ -44,5 +45,6 @@ for step, x in enumerate(loader, 1):
         die_once(step, "first")
     if step % 4 == 0 and accelerator.check_trigger():
         break
-for key, value in {"steps": step, "weights": accelerator.unwrap_model(model).weight.tolist()}.items():
+weights = [tensor.tolist() for tensor in accelerator.unwrap_model(model).state_dict().values()]
+for key, value in {"steps": step, "weights": weights}.items():
     os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())

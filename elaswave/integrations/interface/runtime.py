@@ -12,11 +12,13 @@ from elaswave.core.folder_trial import Place
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ElasWaveError, PeerLost
+from elaswave.integrations.interface.exchange import barrier_in_training
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.kept import Kept, is_sharded
-from elaswave.script.loop.corrections import Corrections
+from elaswave.script.loop.checkpoints import marks_for_shapes
+from elaswave.script.loop.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.older_runs import planned_steps
@@ -171,6 +173,13 @@ class Runtime:
         """
         return step._count_first(count_of)
 
+    def load_ahead(self, step: Step) -> Callable[[int], Any]:
+        """Load this worker's batches of a step for work that all workers do before they compute any.
+
+        Returns a function that gives any batch of the step by its number, also one that only fills the last round.
+        """
+        return step._load_ahead()
+
     @property
     def is_in_filler(self) -> bool:
         """Whether the present batch only fills an epoch's last round, so that its loss must count as nothing."""
@@ -225,6 +234,10 @@ class Runtime:
             yield
         loop.status.num_evaluations = evaluations_before
 
+    def wait_for_workers(self) -> None:
+        """Wait, outside of batches, for all workers that have not failed."""
+        barrier_in_training(self._loop)
+
     def leave_loop(self) -> None:
         """Close the loop when the framework has stopped, although the job has offered a further step."""
         self._loop.close_left_step()
@@ -245,6 +258,16 @@ class Runtime:
         if exponents and not self.has_entered:  # later the job also keeps the models of earlier trainings
             self._loop.gradients.resume(exponents)
         return None if position is None else go_on(self._loop, loader, position)
+
+    def may_load_by_rank(self, position: Position | None, models: Sequence[nn.Module]) -> bool:
+        """Return whether the training's data may see the ranks. A run that has begun otherwise keeps its order.
+
+        `position` is that of the framework's checkpoint from which the training resumes, if any.
+        """
+        if position is None:
+            weights = (weight for model in models for weight in model.parameters() if not nn.parameter.is_lazy(weight))
+            position = marks_for_shapes(self._member, {tuple(weight.shape) for weight in weights})
+        return position is None or BY_RANK_KEY in position
 
     def planned_steps_of_run(self, models: Sequence[nn.Module]) -> int | None:
         """Return how many steps were planned for the first loop of the earlier run that trained these weights.

@@ -421,6 +421,11 @@ class World:
         return self.claim_rank() == self.job_size - 1
 
     @property
+    def has_all_ranks(self) -> bool:
+        """Whether this is a place outside of batches to which a worker comes for every rank."""
+        return self.place is Place.OUTSIDE and self._num_ranks_present == self.job_size
+
+    @property
     def _num_ranks_present(self) -> int:
         """The number of ranks that come to this place outside of batches; real ones do, also after a failure."""
         if (loop := self._loop) is not None:

@@ -13,6 +13,7 @@ from elaswave.base import lightning_names
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.step_size import LoopLimits
 from elaswave.integrations.lightning.package import (
     ProgressBar,
@@ -184,13 +185,17 @@ class Epoch:
         self._loader = loader
         self._options = options
         self._workers = workers
-        self.is_stream = isinstance(loader.dataset, IterableDataset)
+        self._rank_data = data = rank_data_of(loader)
+        self.is_stream = isinstance(loader.dataset, IterableDataset) if data is None else data.repeats
         self._drop_limit = data_parallel.limit_by_samples(loader, workers)
         self._rounds = self._count_rounds()
 
     def _count_rounds(self) -> int | None:
-        """Return the number of batches per worker in an epoch; None if an epoch has no end."""
+        """Return the number of batches per worker in an epoch; None if that is not known."""
         limit = self._options.limit
+        if self._rank_data is not None and not self.is_stream:
+            limited = _parse_num_batches(RunningStage.TRAINING, self._rank_data.length or math.inf, limit)
+            return None if limited == math.inf else int(limited)
         if not self.is_stream:
             rounds = data_parallel.rounds_in(self._drop_limit or len(self._loader), self._workers)
             return int(_parse_num_batches(RunningStage.TRAINING, rounds, limit))
@@ -226,7 +231,7 @@ class Epoch:
         is_in_order = type(self._loader.sampler) not in SHUFFLING_SAMPLERS
         return is_distributed and has_sampler and is_in_order and not self._trainer.overfit_batches
 
-    def corrections(self, size_changes: Sequence[str]) -> Corrections:
+    def corrections(self, size_changes: Sequence[str], *, loads_by_rank: bool) -> Corrections:
         """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
         has_short_step = not self.is_stream and bool((self._rounds or 0) % self._options.accumulate)
         applies = {
@@ -248,6 +253,7 @@ class Epoch:
             validates=validates,
             reordered=reordered,
             as_rank=launched.loading_as_rank,
+            loads_by_rank=loads_by_rank,
         )
 
 

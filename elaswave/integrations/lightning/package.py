@@ -21,7 +21,11 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.pytorch.callbacks import ProgressBar
     from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
     from lightning.pytorch.trainer.connectors import accelerator_connector, data_connector
-    from lightning.pytorch.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
+    from lightning.pytorch.trainer.connectors.data_connector import (
+        _get_distributed_sampler,
+        _parse_num_batches,
+        _request_dataloader,
+    )
     from lightning.pytorch.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from lightning.pytorch.utilities.data import _is_dataloader_shuffled, _update_dataloader
     from lightning.pytorch.utilities.model_helpers import is_overridden
@@ -40,7 +44,11 @@ else:
     from pytorch_lightning.callbacks import ProgressBar
     from pytorch_lightning.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
     from pytorch_lightning.trainer.connectors import accelerator_connector, data_connector
-    from pytorch_lightning.trainer.connectors.data_connector import _get_distributed_sampler, _parse_num_batches
+    from pytorch_lightning.trainer.connectors.data_connector import (
+        _get_distributed_sampler,
+        _parse_num_batches,
+        _request_dataloader,
+    )
     from pytorch_lightning.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from pytorch_lightning.utilities.data import _is_dataloader_shuffled, _update_dataloader
     from pytorch_lightning.utilities.model_helpers import is_overridden
@@ -63,6 +71,7 @@ __all__ = [
     "_materialize_distributed_module",
     "_move_torchmetrics_to_device",
     "_parse_num_batches",
+    "_request_dataloader",
     "_set_sampler_epoch",
     "_update_dataloader",
     "_update_fabric_loader",

@@ -170,8 +170,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             accept_whole_state(optimizer)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        loader = super().process_dataloader(dataloader)
-        return RepeatingStepLoader(self, dataloader) if isinstance(loader, StepLoader) else loader
+        return RepeatingStepLoader(self, dataloader) if self.is_training else super().process_dataloader(dataloader)
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
         """Compute the step's batches, and only then step the optimizer, without a closure.

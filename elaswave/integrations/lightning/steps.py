@@ -1,15 +1,19 @@
 """The steps of a job, as the training loader of Lightning's Trainer."""
 
+import math
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
+from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import step_size
+from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.lightning.data import Epoch
+from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import Progress
 from elaswave.script.loop.step import Step
 
@@ -20,10 +24,15 @@ if TYPE_CHECKING:
 class StepLoader:
     """The training loader that a Trainer sees: one batch of each step, epoch by epoch."""
 
-    def __init__(self, strategy: "TrainerStrategy", loader: DataLoader) -> None:
+    def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
+        self._of_rank = of_present_rank(strategy.trainer, given)
+        hook = strategy.loader_hook
+        loader = given if hook is None else loader_for_job(strategy.trainer, given, hook, strategy.options.limit)
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             raise NotElastic("train_dataloader", type(loader).__name__, reason, "use a DataLoader")
+        if (data := rank_data_of(loader)) is not None:
+            self._of_rank = data.own_loader
         find_planned_steps = partial(strategy.runtime.planned_steps_of_run, [strategy.trainer.lightning_module])
         self.loader = strategy.step_size.loader_for(loader, find_planned_steps, strategy.options.loop_limits)
         self._strategy = strategy
@@ -32,10 +41,9 @@ class StepLoader:
         self._first_step: Step | None = None
         self._progress: Progress | None = None
 
-    @property
-    def dataset(self) -> Any:
-        """The data set of the script's loader, for scripts that ask the Trainer's loader for it."""
-        return self.loader.dataset
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the loader that this rank has with DDP, for scripts that ask the Trainer's loader."""
+        return getattr(vars(self).get("_of_rank"), name)
 
     def __len__(self) -> int:
         """Return the number of steps in an epoch; to the script and before the training, a rank's number of batches."""
@@ -59,9 +67,19 @@ class StepLoader:
             if (step := self._take_step()) is None:
                 return
             step_in_epoch = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
+            if step.ends_epoch and self.epoch.rounds == ENDLESS:
+                self._show_end_of_data()
             yield self._strategy.open_step(step)
             if step.ends_epoch or (self.epoch.is_stream and step_in_epoch >= self.epoch.steps):
                 return
+
+    def _show_end_of_data(self) -> None:
+        """Tell the Trainer that its next batch is the last of data without a length, as its own look-ahead would."""
+        trainer = self._strategy.trainer
+        fetcher = trainer.fit_loop._data_fetcher
+        fetcher.length = fetcher.fetched + 1
+        if not isinstance(trainer.val_check_interval, int):
+            trainer.val_check_batch = math.inf
 
     def _take_step(self) -> Step | None:
         """Return the job's next step, or None, and give the Trainer the counters of a state that was just loaded."""

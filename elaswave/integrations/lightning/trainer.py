@@ -24,10 +24,12 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.lightning.data import BatchOptions, Epoch, evaluating_for_all
+from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
 from elaswave.integrations.lightning.logs import (
     DirectRows,
     StepLog,
@@ -155,6 +157,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.options: Any = None  # the `BatchOptions` of the Trainer that fits
         self.workers = launched.initial_workers()
         self.step_size = step_size.StepSize(1)
+        self.loader_hook: LoaderHook | None = None  # if the training data sees its rank
         self.__limits = ExitStack()
         self.__error: BaseException | None = None
         self.__sigterm_handler: Any = None
@@ -184,6 +187,10 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     @property
     def __is_fitting(self) -> bool:
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
+
+    @property
+    def is_training(self) -> bool:
+        return self.__is_fitting and self.trainer.training
 
     def __is_step_unlogged(self) -> bool:
         return self.__step is not None and not self.runtime.step_is_logged
@@ -332,12 +339,22 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             if runs := saved.get("trackers"):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
+        if self.__is_fitting:
+            self.__choose_loading(next((state.get("position") or {} for state in states if "workers" in state), None))
         if self.__evaluates_by_ranks:
             self.__limits.enter_context(self.by_ranks.installed(trainer))
         elif not launched.unedited_script:
             self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         of_trainer.Strategy.setup(self, trainer)  # DDP's own would broadcast the weights
+
+    def __choose_loading(self, position: Any) -> None:
+        """Let an unedited script's training data see its rank, unless the run at `position` has begun otherwise."""
+        is_by_rank = self.__evaluates_by_ranks and self.runtime.may_load_by_rank(position, [self.lightning_module])
+        self.loader_hook = hook = hook_of(self.trainer) if is_by_rank else None
+        if hook is not None:
+            source = self.trainer.fit_loop._data_source
+            self.__limits.enter_context(replaced(source, dataloader=partial(hook.call_of_framework, source.dataloader)))
 
     def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
         """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
@@ -421,9 +438,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def __training_loader(self) -> StepLoader:
         loaders = self.trainer.fit_loop._combined_loader.flattened
         if len(loaders) != 1:
-            reason = "a step takes its batches from one"
-            remedy = "pair the data sets in one loader, by torch.utils.data.StackDataset"
-            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", reason, remedy)
+            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
         return loaders[0]
 
     def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
@@ -438,7 +453,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
         self.runtime.follow_framework(
-            loader.epoch.corrections(self.step_size.changes),
+            loader.epoch.corrections(self.step_size.changes, loads_by_rank=self.loader_hook is not None),
             after_handover=partial(self.__after_handover, progress),
             held=(self.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
@@ -522,7 +537,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         An evaluation gets this rank's share, or a loader whose forward passes the workers share, where either is
         possible.
         """
-        if self.__is_fitting and self.trainer.training:
+        if self.is_training:
             return StepLoader(self, dataloader)
         if self.__evaluates_by_ranks and not self.trainer.predicting:
             return divided(self.trainer, dataloader, world.rank % world.job_size, world.job_size)

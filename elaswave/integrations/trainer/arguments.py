@@ -37,10 +37,8 @@ def check_arguments(args: Any) -> None:
         reason = "can't be kept when a node is replaced"
         remedy = "leave it out, and put output_dir on shared storage"
         raise NotElastic("TrainingArguments.save_on_each_node", True, reason, remedy)
-    if args.accelerator_config.split_batches and launched.initial_workers() > 1:
-        reason = "a step has whole batches"
-        remedy = "leave it out, and divide per_device_train_batch_size by the number of workers"
-        raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, reason, remedy)
+    if not launched.unedited_script:
+        refuse_split_batches(args, launched.initial_workers())
     if args.accelerator_config.dispatch_batches:
         reason = "one worker would load the batches of all"
         raise NotElastic("TrainingArguments.accelerator_config.dispatch_batches", True, reason, "leave it out")
@@ -48,6 +46,14 @@ def check_arguments(args: Any) -> None:
         reason = "a worker uses one GPU"
         remedy = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
         raise NotElastic("TrainingArguments.n_gpu", args.n_gpu, reason, remedy)
+
+
+def refuse_split_batches(args: Any, workers: int) -> None:
+    """Refuse `split_batches` for a training whose loader is made as by a single process."""
+    if args.accelerator_config.split_batches and workers > 1:
+        reason = "is elastic only in a new run of an unedited script that doesn't generate"
+        remedy = "leave it out, and divide per_device_train_batch_size by the number of workers"
+        raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, reason, remedy)
 
 
 def check_assigned_methods() -> None:

@@ -25,12 +25,19 @@ def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
         vars(owner).update(before)
 
 
-def mark_attributes(owner: Any) -> Callable[[], None]:
-    """Snapshot an object's attributes, and return a function that restores them, as for a batch that is repeated.
+def overrides(trainer: Any, *names: str) -> bool:
+    """Return whether a trainer has code for one of these methods that is neither transformers' nor elaswave's."""
+    found = (vars(owner)[name] for owner in (trainer, *type(trainer).__mro__) for name in names if name in vars(owner))
+    modules = (getattr(method, "__globals__", {}).get("__name__", "") for method in found)
+    return any(module.partition(".")[0] not in ("transformers", "elaswave") for module in modules)
+
+
+def mark_attributes(*owners: Any) -> Callable[[], None]:
+    """Snapshot the attributes of objects, and return a function that restores them, as for a repeated batch.
 
     It undoes assignments to the attributes and to their dicts, appends to lists, and changes to small tensors.
     """
-    undos = [*_undos_for(vars(owner), MARKED_DEPTH)]
+    undos = [undo for owner in owners for undo in _undos_for(vars(owner), MARKED_DEPTH)]
 
     def undo_all() -> None:
         for undo in undos:

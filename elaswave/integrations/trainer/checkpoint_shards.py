@@ -29,14 +29,19 @@ def shards_in(checkpoint: str | os.PathLike[str] | None) -> Path | None:
     return Path(checkpoint, SHARDS_FOLDER) if checkpoint and Path(checkpoint, SHARDS_FOLDER).is_dir() else None
 
 
+def mark_as_being_written(checkpoint: Path) -> None:
+    """Make a checkpoint count as unfinished, until `writing_own_files` has ended."""
+    (checkpoint / WRITING_MARK).mkdir(parents=True, exist_ok=True)
+    (checkpoint / TRAINER_STATE_NAME).unlink(missing_ok=True)
+
+
 @contextmanager
 def writing_own_files(checkpoint: Path, *, has_shards: bool) -> Iterator[None]:
     """Mark a checkpoint as unfinished while the Trainer writes its own files in this context.
 
     The Trainer writes in place, perhaps over the files of another run. Its state is the last file.
     """
-    (checkpoint / WRITING_MARK).mkdir(parents=True, exist_ok=True)
-    (checkpoint / TRAINER_STATE_NAME).unlink(missing_ok=True)
+    mark_as_being_written(checkpoint)
     if not has_shards:
         folders.remove(checkpoint / SHARDS_FOLDER)
         remove_unfinished(checkpoint)

@@ -1,16 +1,18 @@
 """The batches of an epoch as the Trainer has them on several processes."""
 
 import sys
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
+from accelerate.data_loader import SeedableRandomSampler
 from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.step_size import KEPT_SIZE
+from elaswave.script.data.order import length_of
 from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
 
@@ -24,21 +26,29 @@ class EpochData:
     Attributes:
         loader: the underlying loader of torch, whose batches the job shares out.
         limit: the number of batches in an epoch if some are left out; otherwise None.
+        data_ranks: the number of ranks that get different batches.
     """
 
-    def __init__(self, prepared: Any, workers: int, group_size: int) -> None:
+    def __init__(self, prepared: Any, workers: int, group_size: int, *, loads_by_rank: bool) -> None:
+        self._loads_by_rank = loads_by_rank
         self._prepared = prepared
         self._workers = workers
-        self._data_ranks = workers // group_size
+        self.data_ranks = workers // group_size
         self.loader = getattr(prepared, "base_dataloader", prepared)
         is_known = isinstance(self.loader, DataLoader)  # `job.steps` refuses others
         if is_known:
             data_parallel.refuse_split_by_node(self.loader)
-        self.limit = data_parallel.limit_by_batches(self.loader, self._data_ranks) if is_known else None
+        self.limit = data_parallel.limit_by_batches(self.loader, self.data_ranks) if is_known else None
 
-    def as_counted(self) -> Any:
-        """Return the loader by whose length the Trainer counts its steps."""
-        return self._prepared if self.limit is None else _Shortened(self._prepared, self.limit)
+    def as_counted(self, own: Any) -> Any:
+        """Return the loader by whose length the Trainer counts its steps: the rank's `own`, with a batch a round."""
+        if (data := rank_data_of(self.loader)) is not None:
+            rounds = data.length
+        else:
+            with world.alone():
+                batches = self.limit or length_of(self._prepared)
+            rounds = batches and data_parallel.rounds_in(batches, self.data_ranks)
+        return own if rounds is None else _Shortened(own, rounds)
 
     def seed_sampler(self, args: Any) -> None:
         """Seed the random sampler with `args.seed`, unless the arguments have a `data_seed`.
@@ -58,39 +68,22 @@ class EpochData:
         if kept_size:
             world_changes.append(KEPT_SIZE.format(*kept_size))
         sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
-            self.loader, self._data_ranks
+            self.loader, self.data_ranks
         )
         is_dispatched = args.accelerator_config.dispatch_batches is not False
+        has_shards = not (is_dispatched or args.accelerator_config.split_batches or rank_data_of(self.loader))
         return Corrections(
             loader=self.loader,
             dataset_epoch=(lambda epoch: epoch) if sets_epoch else None,
             changes=changes,
             world_changes=world_changes,
             workers=self._workers,
-            streams_of_ranks=() if is_dispatched else data_parallel.streams_of_ranks(self.loader, self._data_ranks),
-            as_rank=partial(loading_as_rank, group_size=self._workers // self._data_ranks),
+            streams_of_ranks=data_parallel.streams_of_ranks(self.loader, self.data_ranks) if has_shards else (),
+            loads_by_rank=self._loads_by_rank,
+            as_rank=partial(loading_as_rank, group_size=self._workers // self.data_ranks),
             evaluates=args.eval_strategy != "no",
             has_told_mode=self._workers > 1 and "sentence_transformers" in sys.modules,
         )
-
-
-class WholeLoader(DataLoaderShard):
-    """A prepared loader that gives every worker all batches."""
-
-    def __iter__(self) -> Generator[Any, None, None]:
-        return world.evaluate(super().__iter__())
-
-
-def prepare_whole(prepare: Callable[..., Any], *args: Any, **more: Any) -> Any:
-    """Prepare a loader without dividing it by rank, as the job shares out the batches.
-
-    This replaces `prepare_data_loader` of a Trainer's accelerator.
-    """
-    with world.alone():
-        loader = prepare(*args, **more)
-    if type(loader) is DataLoaderShard:
-        vars(object)["__class__"].__set__(loader, WholeLoader)  # its own `__class__` is a property
-    return loader
 
 
 class _Shortened:

@@ -13,9 +13,10 @@ from accelerate.data_loader import BatchSamplerShard
 from accelerate.state import GradientState
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
-from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
-from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.trainer.loaders import whole_of
 
 NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
@@ -55,7 +56,7 @@ class RoundLoader:
     """
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
-        self._given = given
+        given = self._given = whole_of(given)
         self._loader = getattr(given, "base_dataloader", given)
         self._is_prepared = self._loader is not given
         self._rounds = rounds
@@ -151,6 +152,8 @@ class RoundLoader:
         if is_by_shards:
             streams = [loader.dataset.shard(num_shards=ranks, index=rank) for rank in range(ranks)]
         loaders = [_loader_like(loader, stream, batch_size=loader.batch_size, collate_fn=list) for stream in streams]
+        if launched.unedited_script and (self._dispatches or is_by_shards):
+            loaders = [world.load_as_rank(part, rank * world.job_size // ranks) for rank, part in enumerate(loaders)]
         samples = chain.from_iterable(chain.from_iterable(zip_longest(*loaders, fillvalue=())))
         fills_batches = not (self._dispatches or is_by_shards)
         for parts, count in rounds_of_samples(samples, loader.batch_size, ranks, fills_batches=fills_batches):
@@ -187,7 +190,7 @@ def rounds_of_samples(
 
 
 def _collated(loader: DataLoader, parts: Sequence[list[Any]], rank: int) -> Any:
-    with world.alone():
+    with loading_as_rank(rank, world.job_size // len(parts)):
         return loader.collate_fn(copy.deepcopy(parts[rank]))
 
 

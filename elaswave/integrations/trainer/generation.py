@@ -7,6 +7,7 @@ So all gather the unsharded weights first, as TRL does with ZeRO-3, and then eac
 import functools
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -34,6 +35,17 @@ class Gathering:
 
 
 _sharded = WeakKeyDictionary[nn.Module, Gathering]()
+_is_refused = ContextVar("is_refused", default=False)
+
+
+@contextmanager
+def without_generation() -> Iterator[None]:
+    """Refuse a sharded model's `generate` in this context, where each rank may decide for itself whether to call it."""
+    token = _is_refused.set(True)
+    try:
+        yield
+    finally:
+        _is_refused.reset(token)
 
 
 def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
@@ -49,7 +61,11 @@ def prepare_generation(model: Any, job: Job, *, reshards: bool) -> None:
     def generate(*args: Any, **options: Any) -> Any:
         if _is_gathered_by_script(model):
             return plain_generate(*args, **options | {"synced_gpus": False})
-        if loop_of(job).status.is_computing and not gathering.is_whole and not loop_of(job).replay.is_on:
+        if (
+            (loop_of(job).status.is_computing or _is_refused.get())
+            and not gathering.is_whole
+            and not loop_of(job).replay.is_on
+        ):
             reason = (
                 "generates in training_step, which with a sharded model is elastic only in GRPO, RLOO and online DPO"
             )

@@ -7,7 +7,8 @@ of the model and the optimizer. Unsharded weights are gathered one at a time, an
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -25,6 +26,7 @@ from elaswave.integrations.sharding.exports import has_adapters, prepare_exports
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.states import accept_whole_state
 from elaswave.integrations.sharding.variables import show_plugins
+from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.checkpoint_shards import (
     SHARDS_FOLDER,
     mark_unfinished,
@@ -53,6 +55,7 @@ class ShardedFiles:
         self._job = job
         self._sharding = sharding
         self.is_writing = False
+        self._is_for_checkpoint = False
         self.check_frozen: Callable[[], None] = lambda: None
         if not sharding.stays_whole:
             prepare_exports(trainer.model, job)
@@ -80,8 +83,25 @@ class ShardedFiles:
 
     # -- saving ----------------------------------------------------------------------------------------------------
 
+    @contextmanager
+    def for_checkpoint(self) -> Iterator[None]:
+        """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
+        state_files.settle_saves(self.engine)
+        with replaced(self, _is_for_checkpoint=True):
+            yield
+
+    @property
+    def _are_weights_wanted(self) -> bool:
+        """Whether the arguments ask for unsharded weights in checkpoints."""
+        args = self._trainer.args
+        is_needed = args.save_only_model or args.load_best_model_at_end or args.push_to_hub
+        return is_needed or not self._sharding.sharded_checkpoints
+
     def save_model(self, write: Callable[[], None], folder: str) -> None:
-        """Save the finished model with its unsharded weights."""
+        """Save the finished model with its unsharded weights; within `for_checkpoint`, as a checkpoint has it."""
+        if self._is_for_checkpoint:
+            self._write_on_main(write, has_weights=self._are_weights_wanted or has_adapters(self._trainer.model))
+            return
         if self._sharding.stays_whole:
             write()
             return
@@ -94,17 +114,19 @@ class ShardedFiles:
 
         self._write_on_main(write_model, in_bf16=in_bf16)
 
-    def save_checkpoint(self, write: Callable[[], None], folder: Path, *, is_at_stop: bool = False) -> None:
+    def save_checkpoint(
+        self, write: Callable[[], None], folder: Path, *, is_at_stop: bool = False, has_model: bool = False
+    ) -> None:
         """Write all files of a checkpoint but the shards, through the Trainer's `write`; call `save_shards` next.
 
         Unsharded weights are included only if the arguments or adapters need them. `is_at_stop` says that the job is
-        stopping.
+        stopping, and `has_model` that `save_model` has run already.
         """
         args = self._trainer.args
         if args.save_only_model:
-            self._write_on_main(write)
+            self._write_on_main(write, has_weights=not has_model)
             return
-        is_wanted = args.load_best_model_at_end or args.push_to_hub or not self._sharding.sharded_checkpoints
+        is_wanted = self._are_weights_wanted
         if is_at_stop:  # time is short; but this step's periodic checkpoint keeps its weights, which may be the best
             is_wanted = self._job.on_main(lambda: any(folder.glob("*.safetensors")))
         has_weights = is_wanted or has_adapters(self._trainer.model)
@@ -121,7 +143,7 @@ class ShardedFiles:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
         state_files.settle_saves(self.engine)  # completing an earlier one would delete or count this one
-        self._write_on_main(write_checkpoint, has_weights=has_weights)
+        self._write_on_main(write_checkpoint, has_weights=has_weights and not has_model)
 
     def write_scheduler(self, folder: str) -> None:
         """Save the scheduler, and keep the Trainer from deleting older checkpoints yet.

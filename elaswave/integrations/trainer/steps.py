@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -110,21 +110,27 @@ class TrainerSteps:
     def _compute_batches(self, model: Any, step: Step) -> None:
         """Run the Trainer's `training_step` for each of this worker's batches, and log its counts with the step."""
         trainer = self._trainer
+        self._count_step(step)
         self._metrics = StepMetrics(trainer, step)
-        self._counts = self._runtime.count_first(step, self._count_items)
         rounds = self._rounds_of(step)
         trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
         for inputs in step:
             world.begin_batch()
             if self._context_size > 1:  # it is cut in place, and may be computed again
                 inputs = copy.deepcopy(inputs)
-            inputs, own_items = self._as_sampled(inputs)
-            number = self._runtime.batch_in_step
+            with self._sampled(inputs) as (batch, items), self._without_futile_backward():
+                self._train_on(model, step, batch, items, loss_factor=rounds)
             is_first_piece = world.rank % self._group_size == 0
-            step.log(_items=float(own_items or 0) * is_first_piece)
-            with self._without_futile_backward():
-                self._train_on(model, step, inputs, self._items_for(number, own_items), loss_factor=rounds)
-            self._metrics.end_batch(is_of_rank_0=number % self._workers == 0 and is_first_piece)
+            self._metrics.end_batch(is_of_rank_0=self._runtime.batch_in_step % self._workers == 0 and is_first_piece)
+
+    def _count_step(self, step: Step) -> None:
+        """Let the workers exchange the number of items in each batch, which the Trainer's own sampling adds up."""
+        self._counts = self._runtime.count_first(step, self._count_items)
+
+    @contextmanager
+    def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield the present batch and its `num_items_in_batch`, as `get_batch_samples` would return them."""
+        yield inputs, self._items_for(self._runtime.batch_in_step, self._count_items(inputs))
 
     @contextmanager
     def _without_futile_backward(self) -> Iterator[None]:
@@ -172,7 +178,7 @@ class TrainerSteps:
         """
         return items if items is None or self._group_size == 1 else (torch.as_tensor(items) * self._group_size).round()
 
-    def _items_for(self, number: int, own_items: Any) -> torch.Tensor | None:
+    def _items_for(self, number: int, own_items: float | None) -> torch.Tensor | None:
         """Return the `num_items_in_batch` by which the loss of the step's batch `number` is divided.
 
         That counts the items, such as tokens, of all batches of the step; without `average_tokens_across_devices`, only
@@ -181,14 +187,9 @@ class TrainerSteps:
         if own_items is None:
             return None
         args = self._trainer.args
-        counts = self._counts or {number: float(own_items)}  # a replay has none
+        counts = self._counts or {number: own_items}  # a replay has none
         if not args.average_tokens_across_devices:
             counts = {other: count for other, count in counts.items() if (other - number) % self._workers == 0}
-            if len(counts) == 1 and self._group_size == 1:
-                return torch.as_tensor(own_items).clamp(min=1)
-            if counts.get(number, float(own_items)) != float(own_items):  # a filler has none
-                reason = "can't be combined with accumulation and a get_batch_samples that changes labels"
-                raise NotElastic("TrainingArguments.average_tokens_across_devices", False, reason, "set it to True")
         divisor = 1 if args.average_tokens_across_devices else self._group_size
         return torch.full((), _total_of(counts) / divisor, device=args.device)
 
@@ -206,17 +207,10 @@ class TrainerSteps:
         step.log(_tokens=trainer.state.num_input_tokens_seen)
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:
-        """Pass a batch through `get_batch_samples`, and return the batch and its number of items.
-
-        Subclasses change both there, as TRL's GKD does to generate.
-        """
-        with world.alone():
-            batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
-        if len(batches) != 1:
-            reason = "must return as many batches as it has taken, as any worker may compute each"
-            remedy = "join or divide batches in the data collator"
-            raise NotElastic("Trainer.get_batch_samples", f"{len(batches)} batches for 1", reason, remedy)
-        return batches[0], self._undivided(items)
+        """Pass a single batch through `get_batch_samples`, and return the batch and its number of items."""
+        batches, items = self._trainer.get_batch_samples(iter([inputs]), 1, self._trainer.args.device)
+        check_same_number(batches, 1)
+        return batches[0], items
 
     def _end_step(self, step: Step) -> float:
         """Rescale the step's gradients to those of DDP, and return the step's loss.
@@ -224,11 +218,16 @@ class TrainerSteps:
         The job has taken the mean over all batches, where DDP adds up the batches of each process.
         """
         self._metrics.end_step()
-        items = step.total("_items")
-        is_counted = self._counts and items and self._trainer.args.average_tokens_across_devices
-        correction = _total_of(self._counts) / items if is_counted else 1.0  # if `get_batch_samples` changes labels
-        self._runtime.scale_gradients(self._rounds_of(step) * correction)
-        return step["loss"] * correction
+        self._runtime.scale_gradients(self._rounds_of(step))
+        return step["loss"]
+
+
+def check_same_number(sampled: Sized, taken: int) -> None:
+    """Raise NotElastic unless `get_batch_samples` has returned as many batches as it has `taken`."""
+    if len(sampled) != taken:
+        reason = "must return as many batches as it has taken, as any worker may compute each"
+        remedy = "join or divide batches in the data collator"
+        raise NotElastic("Trainer.get_batch_samples", f"{len(sampled)} batches for {taken}", reason, remedy)
 
 
 def _total_of(counts: Mapping[int, float | None]) -> float:

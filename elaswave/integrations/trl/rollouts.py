@@ -20,7 +20,8 @@ from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer import sampling
+from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
@@ -100,8 +101,9 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     """Return the object that computes the steps of a training, which resumes from `checkpoint` if there is one."""
     args = trainer.args
     accumulation = args.gradient_accumulation_steps
+    plain_steps = sampling.SampledSteps if overrides(trainer, *sampling.METHODS) else TrainerSteps
     if not is_trl_trainer(trainer):
-        return TrainerSteps(trainer, job, workers)
+        return plain_steps(trainer, job, workers)
     if generates(trainer) and trainer.accelerator.parallelism_config is not None:
         raise NotElastic("trainer", type(trainer).__name__, f"generates, which {NOT_ELASTIC}", "use FSDP or ZeRO alone")
     iterations = getattr(args, "num_iterations", None) or 1
@@ -117,7 +119,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
         return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
     if uses_servers(args):
         return Rollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
-    return TrainerSteps(trainer, job, workers)
+    return plain_steps(trainer, job, workers)
 
 
 class Rollouts(TrainerSteps):

@@ -99,6 +99,12 @@ class SeededBatches:
             return load()
 
 
+def digest_with_objects(batch: Any) -> str:
+    """Return a digest of a batch's content that also covers the arrays within its objects, such as graphs."""
+    objects = (leaf for leaf in tree_leaves(batch) if not isinstance(leaf, ARRAYS))
+    return digest_of_batch([digest_of_batch(batch), [[*_arrays_within(thing, OBJECT_DEPTH)] for thing in objects]])
+
+
 def digest_of_batch(batch: Any) -> str:
     """Return a digest of a batch's content. A library's mapping, such as a tokenizer's result, counts by its values."""
     parts = [part for leaf in tree_leaves(batch) for part in (leaf.values() if isinstance(leaf, Mapping) else [leaf])]
@@ -115,6 +121,8 @@ class Batches:
         dataset_epoch: returns for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no
             call.
         streams_of_ranks: returns for an epoch the part of a stream that each rank reads, if they have their own.
+        stream_as_rank: as `as_rank`, for a stream that all ranks take turns in. It sees the rank of the first batch.
+        is_of_rank: the loader has the batches of one rank; see `SamplerReader`.
     """
 
     def __init__(
@@ -130,12 +138,14 @@ class Batches:
         dataset_epoch: Callable[[int], int | None] = lambda epoch: epoch,
         streams_of_ranks: Callable[[int], Sequence[Any]] = lambda epoch: (),
         as_rank: AsRank = nullcontext,
+        stream_as_rank: AsRank = nullcontext,
+        is_of_rank: bool = False,
     ) -> None:
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             remedy = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
             raise NotElastic("loader", type(loader).__name__, reason, remedy)
-        if isinstance(loader.sampler, DistributedSampler):
+        if isinstance(loader.sampler, DistributedSampler) and not is_of_rank:
             reason = "gives each rank other samples"
             remedy = "leave it out and use shuffle=True, as elaswave shares out the batches"
             raise NotElastic("loader.sampler", "DistributedSampler", reason, remedy)
@@ -148,6 +158,8 @@ class Batches:
         self._reordered = reordered
         self._dataset_epoch = dataset_epoch
         self._as_rank = as_rank
+        self._stream_as_rank = stream_as_rank
+        self._is_of_rank = is_of_rank
         self._streams_of_ranks = streams_of_ranks
         self._begun_epoch = -1
         self._order: Order | None = None
@@ -159,7 +171,7 @@ class Batches:
         self._ends_with_data = ends_with_data
         self._keeps_loader_order = keeps_loader_order
         self._prefers_lanes = not keeps_loader_order
-        self.stream = self._open_stream() if is_stream else None
+        self.stream: Any = self._open_stream() if is_stream else None
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
 
@@ -270,8 +282,8 @@ class Batches:
         for number in sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)}):
             yield from tree_leaves(data.probe(number))
 
-    def digest_at(self, position: BatchPosition) -> str:
-        return digest_of_batch(self.get(position))
+    def digest_of_beginning(self, epoch: int) -> str:
+        return digest_of_batch(self.get((epoch, 0)))
 
     def _own_first_order(self) -> Order:
         """Return the first epoch's order by the script's own sampler.
@@ -294,7 +306,8 @@ class Batches:
 
     def get(self, position: BatchPosition) -> Any:
         if self.stream:
-            return self.stream.get(position)
+            with self._stream_as_rank(0):
+                return self.stream.get(position)
         if self._prefetcher is None:
             data = SeededBatches(self._loader, self._seed, self._as_rank)
             self._prefetcher = Prefetcher(
@@ -306,7 +319,7 @@ class Batches:
         """Return one batch, without leaving processes of the loader behind."""
         if not self.stream:
             return SeededBatches(self._loader, self._seed, self._as_rank).__getitems__(self._request_for(position))
-        batch = self.stream.get(position)
+        batch = self.get(position)
         self.stream.close()
         return batch
 
@@ -318,7 +331,8 @@ class Batches:
     def num_left(self, position: BatchPosition, limit: int) -> int:
         """Return the number of batches from a position to the end of a pass over iterable data, up to `limit`."""
         assert isinstance(self.stream, WholeStream)
-        num_left = self.stream.num_left(position, limit)
+        with self._stream_as_rank(0):
+            num_left = self.stream.num_left(position, limit)
         if not num_left and not position[1]:
             raise no_batches_error(self._loader.dataset)
         return num_left
@@ -367,7 +381,8 @@ class Batches:
         if self._order is None or self._order.epoch != epoch:
             reordered = self._reordered(epoch)
             self._has_stored_order = False
-            self._order = Order.drawn(self._loader if reordered is None else reordered, self._seed, epoch)
+            loader = self._loader if reordered is None else reordered
+            self._order = Order.drawn(loader, self._seed, epoch, is_of_rank=self._is_of_rank)
         return self._order
 
     def _upcoming_in_order(self, position: BatchPosition) -> Iterator[BatchPosition]:

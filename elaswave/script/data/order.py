@@ -7,8 +7,8 @@ a sampler without end, or with billions of samples, is read piece by piece.
 import itertools
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence, Sized
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, Self
 
 import numpy as np
@@ -71,9 +71,9 @@ class Order:
         self._ends = ends or []
 
     @classmethod
-    def drawn(cls, loader: Any, seed: int, epoch: int) -> "Self | LongOrder":
+    def drawn(cls, loader: Any, seed: int, epoch: int, *, is_of_rank: bool = False) -> "Self | LongOrder":
         """Draw an epoch's order from a loader's sampler. It is a `LongOrder` if it is too long to be listed whole."""
-        reader = SamplerReader(loader, seed, epoch)
+        reader = SamplerReader(loader, seed, epoch, is_of_rank=is_of_rank)
         if (permuted := reader.permuted()) is not None:
             return cls(epoch, permuted)
         batches = reader.read(UNSIZED_MAX if reader.length is None else PIECE_INDICES)
@@ -162,11 +162,14 @@ class SamplerReader:
         length: the number of batches that the sampler tells.
     """
 
-    def __init__(self, loader: Any, seed: int, epoch: int) -> None:
+    def __init__(self, loader: Any, seed: int, epoch: int, *, is_of_rank: bool = False) -> None:
         """Seed all generators that the sampler may use by the epoch, call its `set_epoch`, and ask for its length.
 
-        So every worker reads the same order.
+        So every worker reads the same order. The sampler of a loader that `is_of_rank` sees the process group, and gets
+        its epoch from the framework or the script.
         """
+        self._is_of_rank = is_of_rank
+        self._place: Callable[[], AbstractContextManager[None]] = nullcontext if is_of_rank else _without_ranks
         self._loader = loader
         self._seed = seed
         self.epoch = epoch
@@ -178,13 +181,13 @@ class SamplerReader:
         others.find({"sampler": loader.batch_sampler}, attributes)
         self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
         seed_all(seed, DATA, epoch, script_generators=attributes)
-        with others.seeded(seed, DATA, epoch), _without_ranks():
+        with others.seeded(seed, DATA, epoch), self._place():
             for sampler in samplers:
-                if hasattr(sampler, "set_epoch"):
+                if hasattr(sampler, "set_epoch") and not is_of_rank:
                     sampler.set_epoch(epoch)
             self._states = [*map(state_of, self._generators)]
-        with restoring(self._generators), _without_ranks():  # a sampler may draw to tell its length
-            self.length = _length_of(loader.batch_sampler)
+        with restoring(self._generators), self._place():  # a sampler may draw to tell its length
+            self.length = length_of(loader.batch_sampler)
         self._batches = _iterated_late(loader.batch_sampler)
         self.has_ended = False
 
@@ -193,10 +196,10 @@ class SamplerReader:
         """Whether the sampler tells of too many indices to be listed whole; see `LISTED_MAX`."""
         batch_size = getattr(self._loader.batch_sampler, "batch_size", None)
         indices = (self.length or 0) * (batch_size if isinstance(batch_size, int) else 1)
-        return indices > max(LISTED_MAX, 2 * (_length_of(self._loader.dataset) or 0))
+        return indices > max(LISTED_MAX, 2 * (length_of(self._loader.dataset) or 0))
 
     def restarted(self) -> "SamplerReader":
-        return SamplerReader(self._loader, self._seed, self.epoch)
+        return SamplerReader(self._loader, self._seed, self.epoch, is_of_rank=self._is_of_rank)
 
     def permuted(self) -> PermutedBatches | None:
         """Return all batches if they can be computed without reading the sampler; otherwise None."""
@@ -210,7 +213,7 @@ class SamplerReader:
         with self._drawing():
             for batch in self._batches:
                 batches.append(batch)
-                count += _length_of(batch) or 1
+                count += length_of(batch) or 1
                 if count >= indices:
                     break
             else:
@@ -221,7 +224,7 @@ class SamplerReader:
     @contextmanager
     def _drawing(self) -> Iterator[None]:
         """Give the generators the states that the sampler has left them in, and restore the present ones afterwards."""
-        with restoring(self._generators), _without_ranks():
+        with restoring(self._generators), self._place():
             for generator, state in zip(self._generators, self._states, strict=True):
                 set_state(generator, state)
             yield
@@ -266,7 +269,7 @@ def _iterated_late(batches: Iterable[Any]) -> Iterator[Any]:
     yield from batches
 
 
-def _length_of(thing: Any) -> int | None:
+def length_of(thing: Any) -> int | None:
     try:
         return len(thing) if isinstance(thing, Sized) else None
     except (TypeError, NotImplementedError):  # a batch sampler has `__len__`, whatever its sampler has

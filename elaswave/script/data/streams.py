@@ -145,6 +145,7 @@ class Stream:
     """
 
     bookmarks: Any
+    is_read_by_all = True  # so that a worker has the batches of others at hand
 
     def __init__(self) -> None:
         self._batches: dict[BatchPosition, Any] = {}
@@ -231,6 +232,8 @@ class ShardedStream(Stream):
     Attributes:
         imbalance: how the lanes are known to differ in length, for the user; empty if they aren't.
     """
+
+    is_read_by_all = False
 
     def __init__(self, loader: Any, seed: int, upcoming: Upcoming, lanes: int) -> None:
         super().__init__()
@@ -473,6 +476,16 @@ class WholeStream(Stream):
         self._epoch = -1
         self._loaded = iter(())
         vars(self._loader).update(_iterator=None)  # a loader with persistent_workers keeps them there
+
+    def has_batch(self, position: BatchPosition) -> bool:
+        """Return whether the pass has a batch at this position. No other pass follows."""
+        epoch, number = position
+        self._first_needed = min(self._first_needed, position)
+        if self._epoch != epoch:
+            self._open(epoch, number)
+        while self._batches_read <= number and not self._has_ended:
+            self._read_next(repeats=False)
+        return number < self._batches_read
 
     def num_left(self, position: BatchPosition, limit: int) -> int:
         """Return the number of batches to the end of this pass, up to `limit`. No other pass follows."""

@@ -61,7 +61,7 @@ class Boundaries:
         self._workers = loop.workers
         self.is_between_steps = False
         self.is_one_ahead = False
-        self._begins_later_training = False  # with the next loop, whose state only the first worker makes
+        self.begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
         self._awaits_main = False  # as all have agreed
         self._had_news = False  # the last exchange of reports has told something that a worker must not miss
@@ -85,7 +85,7 @@ class Boundaries:
                     f"other workers have ended their scripts, and that of rank {member.rank} begins training "
                     f"{member.training_index + 1}: the number of trainings must be the same on every worker"
                 ) from None
-            self._begins_later_training = self._loop.engine.computes_alone
+            self.begins_later_training = self._loop.engine.computes_alone
 
     def _meet_for_training(self) -> int:
         """Begin a later training on all members with the state, and return the index of the loop that it goes on from.
@@ -128,7 +128,7 @@ class Boundaries:
 
         In a later training of an unsharded model only the first worker calls it, and the others get its state.
         """
-        if not self._begins_later_training:
+        if not self.begins_later_training:
             begin()
             return
         workers = self._workers
@@ -150,7 +150,7 @@ class Boundaries:
                 referee.join(checks, is_late=False)
 
         workers.run_together(begin_and_send)
-        self._begins_later_training = False
+        self.begins_later_training = False
 
     # -- between two steps -------------------------------------------------------------------------------------
 

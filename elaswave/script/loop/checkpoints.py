@@ -28,6 +28,7 @@ from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
+from elaswave.script.loop.corrections import BY_RANK_KEY
 from elaswave.script.loop.older_runs import check_step_size
 from elaswave.script.loop.state import inherit_script_state
 from elaswave.script.replay.verification import read_reference
@@ -153,18 +154,32 @@ def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
     return {}
 
 
+def marks_for_shapes(member: "Member", shapes: set[tuple[int, ...]]) -> Mapping[str, Any] | None:
+    """Return the marks of the checkpoint from which a model with parameters of these shapes will resume, if any.
+
+    This is for an adapter that needs them before the job keeps that model.
+    """
+    with suppress(ElasWaveError, OSError):
+        origin = _origin_for(member, lambda saved: shapes <= {*map(tuple, saved.shapes.values())}, folders.unchecked)
+        return None if origin is None else folders.read_manifest(origin).scalars
+    return None
+
+
 def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | None:
     """Return the checkpoint to resume from, or None, for callers that don't know the data yet.
 
     With `auto`, the shapes of the model identify it. `damage_of` checks whether a candidate is damaged.
     """
-    member = loop.member
+    return _origin_for(loop.member, lambda manifest: _has_model(manifest, loop.kept), damage_of)
+
+
+def _origin_for(member: "Member", has_model: Callable[[Manifest], bool], damage_of: folders.DamageCheck) -> Path | None:
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     if wanted != folders.AUTO:
         return folders.resolve(wanted, member.run_folder, damage_of) if wanted else None
     model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
     config = member.config.model_copy(update={"model": model})
-    differs = lambda manifest: "" if _has_model(manifest, loop.kept) else "of another model"  # noqa: E731
+    differs = lambda manifest: "" if has_model(manifest) else "of another model"  # noqa: E731
     return folders.find_resumable(config, member.run_folder, differs, member.training_index, damage_of)
 
 
@@ -320,7 +335,8 @@ class StateSaver:
     def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
-        return replace(manifest, made=self._settings(state["seed"][1]), scalars=start_seed.marks())
+        marks = start_seed.marks() | ({BY_RANK_KEY: True} if BY_RANK_KEY in state else {})
+        return replace(manifest, made=self._settings(state["seed"][1]), scalars=marks)
 
     def _settings(self, script_seed: int) -> dict[str, str]:
         """Return the optimizer's settings and the script's seed, which a resumed run compares with its checkpoint's.

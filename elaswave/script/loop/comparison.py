@@ -55,7 +55,7 @@ class StateComparison:
         """
         if batches.stream is None:
             return
-        digest = batches.digest_at((first_epoch, 0))
+        digest = batches.digest_of_beginning(first_epoch)
         if len({*self._workers.run_together(lambda: self._workers.gather("compares its first batch", digest))}) > 1:
             reason = "gives each worker other batches, as if it were split by rank"
             raise NotElastic("the dataset", type(batches.loader.dataset).__name__, reason, "leave that to elaswave")

@@ -16,6 +16,7 @@ from elaswave.config import ENDLESS
 KEY = "corrected"  # in a state or a position: its first epoch with the framework's order
 SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framework's calls of the data set's `set_epoch`
 SHARDS_KEY = "shards_from"  # there, too: its first epoch in which each rank reads its own shards of a stream
+BY_RANK_KEY = "loads_by_rank"  # there, too: see `Corrections.loads_by_rank`
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
@@ -82,6 +83,7 @@ class Corrections:
         reordered: returns for a seed a loader whose sampler replaces the script's; only its order is used.
         streams_of_ranks: the part of the loader's stream that each rank reads; empty if they take turns in all of it.
         as_rank: returns for a batch's number the context in which the batch is loaded.
+        loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
     """
 
     loader: DataLoader | None = None
@@ -98,6 +100,12 @@ class Corrections:
     reordered: Callable[[int], DataLoader] | None = None
     streams_of_ranks: Sequence[Any] = ()
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
+    loads_by_rank: bool = False
+
+    @property
+    def data_marks(self) -> dict[str, bool]:
+        """The entry by which a state or a position tells that its run `loads_by_rank`."""
+        return {BY_RANK_KEY: True} if self.loads_by_rank else {}
 
     def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
         """Return the warning that tells a run resumed from an earlier release what is trained differently from here on.

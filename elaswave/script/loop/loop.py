@@ -30,6 +30,7 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
 from elaswave.script.data.generators import OwnGenerators, script_variables
+from elaswave.script.data.rank_loaders import reader_for
 from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints, state
@@ -439,7 +440,8 @@ class Loop:
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
         self.kernels.begin_loop()
         self.script.begin(loader)
-        self.batches = Batches(
+        as_rank = self.corrections.as_rank if loader is self.corrections.loader else nullcontext
+        self.batches = reader_for(loader)(
             loader,
             self.data_seed,
             self._coming_batches,
@@ -449,7 +451,8 @@ class Loop:
             reordered=self._reordered_loader,
             dataset_epoch=self._dataset_epoch,
             streams_of_ranks=self._streams_of_ranks,
-            as_rank=self.corrections.as_rank if loader is self.corrections.loader else nullcontext,
+            as_rank=as_rank,
+            stream_as_rank=as_rank if self.corrections.loads_by_rank else nullcontext,
         )
         bookmark.attach(loader, partial(position_for_script, self))
         kept = self.kept
@@ -513,7 +516,10 @@ class Loop:
         self.end_replay()
         self.inspector.begin_loop()
         self.member.check_placement(self.kept.parameters())
+        is_later_training = self.boundaries.begins_later_training
         self.boundaries.begin_loop(lambda: self._begin_with_state(position))
+        if is_later_training and self.member.step == self.cursor.steps_before:  # only now do all have its seed
+            self._compare_streams(position)
         unmark_denormals(self.kept.optimizers)
         self.files.catch_up()
         self.late_refusal.watch()
@@ -581,8 +587,8 @@ class Loop:
         if self.workers.loop_index < self.status.index:
             self.workers.loop_index = self.status.index
             self.engine.share_newly_kept()
-        if self.status.is_founder and this_worker.knows_rank and position is None and not self.request.after:
-            self.comparison.check_first_batches(self.batches, self.request.first_epoch)
+        if self.status.is_founder and not self.boundaries.begins_later_training:
+            self._compare_streams(position)
         if position is not None:
             self.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", self.cursor.seed))
             state.adopt_corrections(self, position)
@@ -595,6 +601,11 @@ class Loop:
         self.move_to(member.step + self.request.after)
         if member.step != last_trained:
             self.reports.loaded_step = member.step
+
+    def _compare_streams(self, position: Position | None) -> None:
+        """Check that a script that knows its rank has one stream on all workers, unless it resumes. Collective."""
+        if this_worker.knows_rank and position is None and not self.request.after:
+            self.comparison.check_first_batches(self.batches, self.request.first_epoch)
 
     # -- the end -----------------------------------------------------------------------------------------------
 

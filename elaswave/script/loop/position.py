@@ -58,6 +58,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
         **corrections.marks(*loop.cursor.first_epochs),
+        **loop.corrections.data_marks,
         **loop.gradients.marks(),
         **loop.kernels.marks(),
     }

@@ -16,7 +16,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
-from elaswave.errors import ConfigError, LaunchError, PeerLost
+from elaswave.errors import ConfigError, LaunchError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.framework_ranks import FrameworkRanks
 from elaswave.script.loop.main_tasks import main_tasks
@@ -201,12 +201,27 @@ class Ranks:
         """Prepare for a loop whose batches belong to `size` ranks (0: to none), and track the ranks' variables."""
         self.size = size
         self.sharded.begin_loop()
+        self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
         elif self.framework.is_on:
             self._loop.script.own_values.begin()
         if not size:
             self._switch(None)
+
+    def _check_synchronized_norms(self) -> None:
+        """Keep a job with SyncBatchNorm from shrinking; raise NotElastic if its survivors wouldn't wait for a rank.
+
+        A worker that computes several ranks would repeat the step twice for each such layer.
+        """
+        layers = (pair for module in self._loop.kept.modules for pair in module.named_modules())
+        name = next((name for name, layer in layers if isinstance(layer, torch.nn.SyncBatchNorm)), None)
+        if name is None:
+            return
+        refusal = NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")
+        if not self.size:
+            raise refusal
+        self.obstacle = self.obstacle or refusal
 
     def choose_mode(self) -> None:
         """Make the ranks real if each has exactly one worker, and imitate them otherwise.

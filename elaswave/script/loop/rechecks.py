@@ -16,7 +16,6 @@ from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
-from elaswave.script.data.streams import ShardedStream
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests, combine
@@ -68,9 +67,10 @@ class Rechecks:
     def _can_swap_batches(self) -> bool:
         """Whether a worker can compute another one's batch, and get the same gradients.
 
-        It can't if it has only its own lanes of a stream, or if experts mix the gradients of their group's batches.
+        It can't if it has only its own part of the data, or if experts mix the gradients of their group's batches.
         """
-        return not isinstance(self._loop.batches.stream, ShardedStream) and self._loop.assignment.batches_at_once == 1
+        stream = self._loop.batches.stream
+        return (stream is None or stream.is_read_by_all) and self._loop.assignment.batches_at_once == 1
 
     @property
     def _num_teams(self) -> int:

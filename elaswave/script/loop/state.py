@@ -42,6 +42,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **corrections.marks(*loop.cursor.first_epochs),
+        **loop.corrections.data_marks,
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,

@@ -38,6 +38,7 @@ from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -126,6 +127,30 @@ class Step(SharedBatches):
         """
         self._count_of = count_of
         return self._counts
+
+    def _load_ahead(self) -> Callable[[int], Any]:
+        """Load this worker's batches before the pass, and return a function that gives any batch by its number."""
+        loop = self._loop
+        size = len(self.batches)
+        loop.member.liveness.note_loading(self.number - 1)
+        loop.assignment.begin(size)
+        for number in [*loop.rechecks.batches_in(self.number, size), *loop.assignment.even_share(size)]:
+            self._loaded[number] = self._read(number)
+        loop.assignment.end()
+        loop.member.liveness.note_point(self.number - 1, StepPart.SNAPSHOT)
+        return self._any_loaded
+
+    def _any_loaded(self, number: int) -> Any:
+        """Return any batch of the step, and disturb neither the batches that are loaded ahead nor the generators."""
+        batches = self._loop.batches
+        if number not in self._loaded:
+            with restoring(GLOBAL_GENERATORS):
+                if batches.stream is not None:
+                    return self._read(min(number, len(self.batches) - 1))
+                if number >= len(self.batches):
+                    return self._load_filler(number)
+                self._loaded[number] = batches.get_without_processes((self.epoch, self.batches[number]))
+        return self._loaded[number]
 
     def _journal_entry(self) -> list[int | None]:
         """Return the values of this step's event in the journal, from which a replay recreates the step."""
@@ -418,9 +443,12 @@ class Step(SharedBatches):
             return self._loaded.pop(number)
         member.keep_pace()
         member.liveness.note_loading(self.number - 1)
-        batch = loop.batches.get((self.epoch, self.batches[number]))
+        batch = self._read(number)
         is_kept = loop.batches.stream is not None  # and the script may change it in place
         return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
+
+    def _read(self, number: int) -> Any:
+        return self._loop.batches.get((self.epoch, self.batches[number]))
 
     def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
         """Yield a batch for the first of the determinism check's two computations.

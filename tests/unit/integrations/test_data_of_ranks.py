@@ -64,3 +64,39 @@ def test_a_part_whose_rows_were_repeated_or_cut_gets_the_gradient_that_autograd_
     gradient = torch.arange(2.0 * other_rows).view(other_rows, 2)
     with_rows_of(gradient, own).backward(gradient)
     assert torch.equal(gradient_for(own, gradient), own.grad)
+
+
+def test_a_run_whose_loader_was_made_as_by_one_process_keeps_that_order(tmp_path, monkeypatch):
+    class Trainer(elastic.Trainer):
+        def get_train_dataloader(self):
+            rows = torch.arange(240).chunk(self.args.world_size)[self.args.process_index]
+            return torch.utils.data.DataLoader([{"shard": row // 40} for row in rows], 2)
+
+    def train(after=0):
+        options = {"optim": "sgd", "learning_rate": 3, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+        arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, max_steps=12, save_steps=5, **options)
+        trainer = Trainer(Counter(), arguments)
+        trainer.train(str(tmp_path / f"checkpoint-{after}") if after else None)
+        return trainer.model.rows.round().tolist()
+
+    in_one_order = train()
+    monkeypatch.setattr(elastic.launched, "unedited_script", "train.py")
+    assert train(after=5) == train(after=10) == in_one_order == [40, 32, 0, 0, 0, 0]
+    assert train() == train(after=5) == [24, 0, 24, 0, 24, 0]
+
+
+def test_an_overridden_sampling_counts_no_item_of_a_filler(tmp_path):
+    counts = set()
+
+    class Trainer(elastic.Trainer):
+        def get_batch_samples(self, *arguments):
+            return super().get_batch_samples(*arguments)
+
+        def compute_loss(self, model, inputs, num_items_in_batch):
+            counts.add((self.state.global_step, int(num_items_in_batch)))
+            return model(inputs["labels"])["loss"]
+
+    options = {"num_train_epochs": 1, "per_device_train_batch_size": 1, "remove_unused_columns": False}
+    arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, gradient_accumulation_steps=2, **options)
+    Trainer(Counter(), arguments, train_dataset=[{"labels": 1}] * 10, compute_loss_func=print).train()
+    assert counts == {(0, 6), (1, 4)}

@@ -1,0 +1,113 @@
+"""Decides how a job reads a training loader that its framework doesn't divide, so that each rank has its own."""
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.integrations.interface.launched import loading_as_rank, role, world
+from elaswave.launch.worker import arrival
+from elaswave.script.data.order import length_of
+from elaswave.script.data.rank_data import RankData
+from elaswave.script.data.rank_loaders import compared
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
+
+
+class LoaderHook:
+    """A script's function that makes its training loader, and that can be called again for other ranks.
+
+    Args:
+        mark: returns a function that undoes what a later call stores, so that the script keeps its own loader.
+    """
+
+    def __init__(self, make: Callable[[], Any], mark: Callable[[], Callable[[], None]] = lambda: lambda: None) -> None:
+        self._make = make
+        self._mark = mark
+        self._random_states = [*map(state_of, GLOBAL_GENERATORS)]
+
+    def call_of_framework(self, call: Callable[[], Any]) -> Any:
+        """Run the framework's own `call` of the function, and let later calls draw the same random numbers."""
+        self._random_states = [*map(state_of, GLOBAL_GENERATORS)]
+        return call()
+
+    def for_script(self) -> Any:
+        """Make the loader again, in place of the one that the script holds."""
+        with restoring(GLOBAL_GENERATORS):
+            for generator, state in zip(GLOBAL_GENERATORS, self._random_states, strict=True):
+                set_state(generator, state)
+            return self._make()
+
+    def for_job(self) -> Any:
+        """Make a further loader, of which the script keeps no trace."""
+        undo = self._mark()
+        try:
+            return unread_copy(self.for_script())
+        finally:
+            undo()
+
+
+def has_stream(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset)
+
+
+def unread_copy(loader: Any) -> Any:
+    """Return a shallow copy of a loader and of its stream, so that an iteration counts no epoch in the given ones."""
+    copied = _shallow_copy(loader)
+    if isinstance(copied, DataLoader):
+        vars(copied)["_iterator"] = None  # processes that persist know their rank
+    if has_stream(copied):
+        vars(copied)["dataset"] = _shallow_copy(loader.dataset)
+    return copied
+
+
+def _shallow_copy(thing: Any) -> Any:
+    try:
+        return copy.copy(thing)
+    except (TypeError, RecursionError):  # a generator, or a wrapper that passes all attributes on
+        return thing
+
+
+def loader_of_job(
+    own: Any, hook: LoaderHook, set_epoch: Callable[[Any, int], None], *, repeats: bool, group_size: int = 1
+) -> Any:
+    """Return the loader for the job's loop, given the one that the script has made for its `own` rank.
+
+    That is a loader over `RankData`; but `own` itself for a stream that is the same on all ranks, which then take turns
+    in it. With `repeats`, a stream starts over when it ends. `group_size` ranks get the same batch.
+    """
+    ranks = world.job_size // group_size
+    if ranks == 1:
+        return own
+    as_rank = partial(_alone_as_rank, group_size=group_size)
+    rank = world.rank // group_size % ranks
+    if arrival.is_late():  # its rank may have changed since the script asked
+        with as_rank(rank):
+            own = hook.for_script()
+    with as_rank(rank):
+        length = length_of(own)
+    data = RankData(
+        ranks=ranks,
+        own_loader=own,
+        own_rank=rank,
+        make=hook.for_job,
+        as_rank=as_rank,
+        set_epoch=set_epoch,
+        length=length,
+        repeats=repeats and has_stream(own) and length is None,
+    )
+    data = compared(data)
+    return own if data.are_alike and has_stream(own) else DataLoader(data, batch_size=None)
+
+
+def rank_data_of(loader: Any) -> RankData | None:
+    data = getattr(loader, "dataset", None)
+    return data if isinstance(data, RankData) else None
+
+
+@contextmanager
+def _alone_as_rank(rank: int, group_size: int) -> Iterator[None]:
+    with role.working_alone(), loading_as_rank(rank, group_size):
+        yield

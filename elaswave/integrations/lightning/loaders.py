@@ -1,0 +1,82 @@
+"""The training loader of each rank of Lightning's Trainer, and the loader that the job reads in their place."""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader, DistributedSampler
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.own_loaders import LoaderHook, has_stream, loader_of_job
+from elaswave.integrations.lightning.package import (
+    MisconfigurationException,
+    RunningStage,
+    _get_distributed_sampler,
+    _request_dataloader,
+    _set_sampler_epoch,
+    _update_dataloader,
+)
+from elaswave.integrations.trainer.attributes import mark_attributes
+
+SEVERAL_LOADERS = (
+    "a step takes its batches from one",
+    "pair the data sets in one loader, by torch.utils.data.StackDataset",
+)
+
+
+def hook_of(trainer: Any) -> LoaderHook:
+    """Return the hook that makes a rank's training loader."""
+    source = trainer.fit_loop._data_source
+
+    def make() -> Any:
+        given = _request_dataloader(source)
+        loaders = getattr(given, "flattened", None) or tree_leaves(given)
+        if len(loaders) != 1:
+            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
+        return of_present_rank(trainer, loaders[0] if source.is_module() else _for_present_rank(loaders[0]))
+
+    return LoaderHook(make, partial(mark_attributes, *([source.instance] if source.is_module() else [])))
+
+
+def _for_present_rank(given: Any) -> Any:
+    """Return a loader that the script has passed to `fit`, with its `DistributedSampler` set to the present rank."""
+    sampler: Any = getattr(given, "sampler", None)
+    if type(given) is not DataLoader or type(sampler) is not DistributedSampler or sampler.num_replicas != world.size:
+        return given
+    of_rank = data_parallel.sampler_of_rank(sampler, world.rank, world.size)
+    return _update_dataloader(given, of_rank, RunningStage.TRAINING)
+
+
+def _gets_sampler(trainer: Any, loader: Any) -> bool:
+    """Return whether Lightning gives a loader its own `DistributedSampler`."""
+    connector = trainer._data_connector
+    return isinstance(loader, DataLoader) and type(connector)._requires_distributed_sampler(connector, loader)
+
+
+def of_present_rank(trainer: Any, given: Any) -> Any:
+    """Return the loader that Lightning makes of the script's for the rank that the script sees."""
+    if world.size > 1 and _gets_sampler(trainer, given):
+        with suppress(MisconfigurationException, TypeError):  # DDP refuses such a loader, but the job can read it
+            options = given, True, trainer.overfit_batches, RunningStage.TRAINING
+            sampler = _get_distributed_sampler(*options, num_replicas=world.size, rank=world.rank % world.size)
+            return _update_dataloader(given, sampler, RunningStage.TRAINING)
+    return given
+
+
+def loader_for_job(trainer: Any, given: Any, hook: LoaderHook, limit: int | float) -> Any:
+    """Return the loader whose batches the job shares out. `limit` is the script's `limit_train_batches`."""
+    has_own_iteration = type(given).__iter__ is not DataLoader.__iter__ if isinstance(given, DataLoader) else True
+    if _gets_sampler(trainer, given) and (hasattr(given, "load_state_dict") or not has_own_iteration):
+        return given
+    repeats = isinstance(limit, int) or trainer.max_steps >= 0
+    return loader_of_job(of_present_rank(trainer, given), hook, partial(_set_epoch, repeats=repeats), repeats=repeats)
+
+
+def _set_epoch(loader: Any, epoch: int, *, repeats: bool) -> None:
+    """Tell a loader's samplers their epoch; and a stream its pass, if no hook of the script sees that begin."""
+    _set_sampler_epoch(loader, epoch)
+    if repeats and has_stream(loader) and hasattr(loader.dataset, "set_epoch"):
+        loader.dataset.set_epoch(epoch)

@@ -1,0 +1,167 @@
+"""Prepares a Trainer's loaders: the script holds that of its rank, and the job reads the batches of all ranks."""
+
+import copy
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from accelerate.data_loader import DataLoaderAdapter, DataLoaderDispatcher, DataLoaderShard, get_sampler
+from torch.utils.data import DistributedSampler
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.own_loaders import LoaderHook, has_stream, loader_of_job, unread_copy
+from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.script.data.batch_sizes import batch_size_of, with_batch_size
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+
+PREPARATION = "_elaswave_preparation"  # the attribute of an accelerator that has its `Preparation`
+ORIGIN = "_elaswave_origin"  # the attribute of a rank's loader that has its `Origin`
+UNSPLIT = (
+    "needs a loader with a batch_size that the number of ranks divides",
+    "leave it out, and give each rank its own batch size",
+)
+
+
+class Origin(NamedTuple):
+    """The loader with the batches of all ranks, and the attributes that a rank's loader had when it was prepared."""
+
+    whole: Any
+    attributes: dict[str, Any]
+
+
+class WholeLoader(DataLoaderShard):
+    """A prepared loader that gives every worker all batches."""
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        return world.evaluate(super().__iter__())
+
+
+class RankLoader(DataLoaderShard):
+    """A rank's prepared loader. While a rank has no worker, a loop of the script gets all batches."""
+
+    def __iter__(self) -> Any:
+        return super().__iter__() if world.has_all_ranks else iter(vars(self)[ORIGIN].whole)
+
+
+class DispatchedLoader(DataLoaderDispatcher):
+    """A prepared stream. A loop of the script gets all batches, as no replacement could repeat their broadcasts."""
+
+    def __iter__(self) -> Any:
+        return iter(vars(self)[ORIGIN].whole)
+
+
+class Preparation:
+    """Replaces `prepare_data_loader` of a Trainer's accelerator."""
+
+    def __init__(self, accelerator: Any, group_size: int) -> None:
+        self._prepare = accelerator.prepare_data_loader
+        self._config = accelerator.dataloader_config
+        self._group_size = group_size
+        self.is_for_rank = False
+
+    @classmethod
+    def of(cls, accelerator: Any, group_size: int) -> "Preparation":
+        """Return an accelerator's preparation, which the first call installs."""
+        if PREPARATION not in vars(accelerator):
+            vars(accelerator)[PREPARATION] = accelerator.prepare_data_loader = cls(accelerator, group_size)
+        return vars(accelerator)[PREPARATION]
+
+    @contextmanager
+    def for_training(self) -> Iterator[None]:
+        """Prepare the loaders of an unedited script for their rank in this context."""
+        with replaced(self, is_for_rank=bool(launched.unedited_script) and self._group_size == 1):
+            yield
+
+    def __call__(self, loader: Any, *args: Any, **more: Any) -> Any:
+        if isinstance(loader, DataLoaderAdapter):
+            return self._prepare(loader, *args, **more)
+        own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
+        divided = self._with_batches_of_ranks(loader)
+        with world.alone(), replaced(self._config, dispatch_batches=False, split_batches=False):
+            whole = _as(WholeLoader, self._prepare(divided, *args, **more))
+        if own is None:
+            return whole
+        vars(own)[ORIGIN] = Origin(whole, dict(vars(own.base_dataloader)))
+        return own
+
+    def _of_rank(self, loader: Any, *args: Any, **more: Any) -> Any:
+        """Prepare a loader for this rank, without the generator that Accelerate draws for its sampler.
+
+        The job seeds the order itself.
+        """
+        sampler: Any = get_sampler(loader)
+        lacks_generator = getattr(sampler, "generator", False) is None
+        with restoring(GLOBAL_GENERATORS):
+            own = self._prepare(loader, *args, **more)
+        if lacks_generator:
+            sampler.generator = None
+        return _as(DispatchedLoader, _as(RankLoader, own))
+
+    def _with_batches_of_ranks(self, loader: Any) -> Any:
+        """Return the loader whose batches go to the ranks in turn; with `split_batches`, these are parts of its own."""
+        ranks = world.job_size // self._group_size
+        if not self._config.split_batches or ranks == 1:
+            return loader
+        size = batch_size_of(loader)
+        if size is None or size % ranks:
+            raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, *UNSPLIT)
+        return with_batch_size(loader, size // ranks)
+
+
+def _as(kind: type, prepared: Any) -> Any:
+    """Give a prepared loader the class `kind`, if that is derived from its own."""
+    if type(prepared) is kind.__base__:
+        vars(object)["__class__"].__set__(prepared, kind)  # its own `__class__` is a property
+    return prepared
+
+
+def whole_of(loader: Any) -> Any:
+    """Return the loader with the batches of all ranks, if this is a rank's prepared loader; otherwise the loader."""
+    return vars(loader)[ORIGIN].whole if type(loader) in (RankLoader, DispatchedLoader) else loader
+
+
+def hook_of(trainer: Any, get_train_dataloader: Callable[[], Any]) -> LoaderHook:
+    """Return the hook that makes a rank's training loader. Accelerate's wrapper, which communicates, is left out."""
+    return LoaderHook(lambda: _unwrapped(get_train_dataloader()), lambda: mark_attributes(trainer, trainer.accelerator))
+
+
+def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
+    """Return the loader whose batches the job shares out, given what `get_train_dataloader` has returned here."""
+    if type(own) is WholeLoader:
+        return own
+    origin = vars(own).get(ORIGIN) if isinstance(own, DataLoaderAdapter) else None
+    if origin is not None and _is_divided_by_accelerate_alone(own, origin):
+        return origin.whole
+    set_epoch = _set_own_epoch if origin is None else _set_prepared_epoch
+    return loader_of_job(_unwrapped(own), hook, set_epoch, repeats=True, group_size=group_size)
+
+
+def _is_divided_by_accelerate_alone(own: Any, origin: Origin) -> bool:
+    """Return whether the ranks' loaders are parts of one loader, and the script hasn't changed them since."""
+    if any(vars(own.base_dataloader).get(name) is not value for name, value in origin.attributes.items()):
+        return False
+    whole = origin.whole.base_dataloader
+    if not has_stream(whole):
+        return not isinstance(get_sampler(whole), DistributedSampler)
+    if type(own) is DispatchedLoader or data_parallel.streams_of_ranks(whole, world.job_size):
+        return True
+    stream = unread_copy(whole)
+    return loader_of_job(stream, LoaderHook(lambda: stream), _set_prepared_epoch, repeats=True) is stream
+
+
+def _unwrapped(loader: Any) -> Any:
+    return loader.base_dataloader if isinstance(loader, DataLoaderAdapter) else loader
+
+
+def _set_own_epoch(loader: Any, epoch: int) -> None:
+    if hasattr(loader, "set_epoch"):
+        loader.set_epoch(epoch)
+
+
+def _set_prepared_epoch(base: Any, epoch: int) -> None:
+    """Tell the samplers or the data set of a loader their epoch, as Accelerate's wrapper around it does."""
+    wrapper = copy.copy(base)
+    wrapper.iteration = epoch
+    DataLoaderShard.set_epoch(wrapper, epoch)

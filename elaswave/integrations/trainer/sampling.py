@@ -1,0 +1,148 @@
+"""Runs a Trainer's overridden `get_batch_samples` on each rank, with that rank's batches of a step.
+
+All workers learn what it has changed, so that any of them can still compute any single batch.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import torch
+from accelerate.utils import send_to_device
+
+from elaswave.base.device import copy_to_device, fetch
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
+from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.integrations.trainer.generation import without_generation
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, check_same_number
+from elaswave.job import Job
+from elaswave.script.data.batches import digest_with_objects
+from elaswave.script.loop.step import Step
+from elaswave.state import states
+
+METHODS = ("get_batch_samples", "_get_num_items_in_batch")
+LABELS = ("labels", "shift_labels")  # whose items the Trainer counts
+IGNORED = -100
+UNSENDABLE = (
+    "has put a value into a batch that other workers can't get",
+    "use tensors, arrays, numbers, strings, and lists and dicts of them; or change batches in the data collator",
+)
+
+
+class RankSamples(NamedTuple):
+    """What `get_batch_samples` has done on one rank.
+
+    Attributes:
+        edits: for each batch, its keys and the entries that have changed; or None and the batch if it is no mapping.
+        items: the `num_items_in_batch` that it has returned.
+        attributes: what it has assigned to the Trainer, where the rank's batches may read it.
+    """
+
+    edits: Sequence[tuple[Any, Any]]
+    items: Any
+    attributes: Mapping[str, Any]
+
+
+class SampledSteps(TrainerSteps):
+    """Steps of a Trainer whose script has its own way to take and count the batches of a step."""
+
+    def __init__(self, trainer: Any, job: Job, workers: int) -> None:
+        super().__init__(trainer, job, workers)
+        self._by_rank = list[RankSamples]()
+        self._own_rank = 0
+
+    def _count_step(self, step: Step) -> None:
+        """Sample the batches of all ranks together with the other workers; a replay leaves that out."""
+        self._by_rank = []
+        runtime = self._runtime
+        if runtime.is_catching_up:
+            return
+        sampling = _Sampling(self._trainer, runtime.load_ahead(step), len(step.batches), self._workers)
+        with runtime.unrecorded(), without_generation():
+            rounds = Rounds(self._job)
+            results = rounds.compute_next(sampling)
+        if results is None:
+            raise StepAbandoned
+        self._own_rank = rounds.own_rank
+        self._by_rank = [RankSamples(*result) for result in results[:: self._group_size]]
+
+    @contextmanager
+    def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:
+        """Yield the present batch as its rank has sampled it, and its `num_items_in_batch`."""
+        if not self._by_rank:
+            yield self._as_sampled(inputs)
+            return
+        turn, rank = divmod(self._runtime.batch_in_step, self._workers)
+        edits, items, attributes = self._by_rank[rank]
+        items, attributes = copy_to_device([items, attributes], self._trainer.args.device)
+        with replaced(self._trainer, **({} if rank == self._own_rank else attributes)):
+            yield _edited(inputs, *copy.deepcopy(edits[turn])), items
+
+
+class _Sampling:
+    """One step's calls of `get_batch_samples`, computed as a `Round`. `load` returns a batch by its number."""
+
+    def __init__(self, trainer: Any, load: Callable[[int], Any], num_batches: int, ranks: int) -> None:
+        self._trainer = trainer
+        self._load = load
+        self._num_batches = num_batches
+        self._ranks = ranks
+
+    def mark(self) -> Callable[[], None]:
+        return mark_attributes(self._trainer)
+
+    def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...]:
+        """Sample a rank's batches, and return the fields of its `RankSamples`."""
+        trainer = self._trainer
+        device = trainer.args.device
+        numbers = range(rank, math.ceil(self._num_batches / self._ranks) * self._ranks, self._ranks)
+        given = [send_to_device(copy.deepcopy(self._load(number)), device) for number in numbers]
+        entries = [dict(batch) if isinstance(batch, Mapping) else {} for batch in given]  # keeps their ids unique
+        versions = [{key: _version_of(value) for key, value in batch.items()} for batch in entries]
+        before = dict(vars(trainer))
+        with self._without_count_of_filler(has_filler=numbers[-1] >= self._num_batches):
+            batches, items = trainer.get_batch_samples(iter(given), len(given), device)
+        check_same_number(batches, len(given))
+        edits = [*map(_edit_of, batches, versions)]
+        if not states.is_storable([edits, items]):
+            raise NotElastic("Trainer.get_batch_samples", type(trainer).__name__, *UNSENDABLE)
+        assigned = {name: value for name, value in vars(trainer).items() if value is not before.get(name)}
+        return fetch((edits, items, {name: value for name, value in assigned.items() if states.is_storable(value)}))
+
+    @contextmanager
+    def _without_count_of_filler(self, *, has_filler: bool) -> Iterator[None]:
+        """Let the Trainer count no items in the rank's last batch, if that only fills an epoch's last round."""
+        count = self._trainer._get_num_items_in_batch
+
+        def count_others(batches: Sequence[Any], *rest: Any, **more: Any) -> Any:
+            *others, filler = batches
+            if isinstance(filler, Mapping):
+                labelled = (key for key in LABELS if isinstance(filler.get(key), torch.Tensor))
+                filler = {**filler, **{key: torch.full_like(filler[key], IGNORED) for key in labelled}}
+            return count([*others, filler], *rest, **more)
+
+        with replaced(self._trainer, **({"_get_num_items_in_batch": count_others} if has_filler else {})):
+            yield
+
+
+def _version_of(value: Any) -> Any:
+    """Return what changes when an entry of a batch is replaced or written to."""
+    return (id(value), value._version) if isinstance(value, torch.Tensor) else digest_with_objects(value)
+
+
+def _edit_of(batch: Any, versions: Mapping[Any, Any]) -> tuple[Any, Any]:
+    """Return what `_edited` needs to make this batch of the one whose entries had these `versions`."""
+    if not isinstance(batch, Mapping):
+        return None, batch
+    return [*batch], {key: value for key, value in batch.items() if _version_of(value) != versions.get(key)}
+
+
+def _edited(loaded: Any, keys: Sequence[Any] | None, changed: Any) -> Any:
+    if keys is None:
+        return changed
+    entries = {key: changed[key] if key in changed else loaded[key] for key in keys}
+    kind: Any = type(loaded) if isinstance(loaded, Mapping) else dict
+    return kind(entries)

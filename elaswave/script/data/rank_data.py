@@ -1,0 +1,41 @@
+"""The description of training data for which each rank of a framework's script has a loader of its own."""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class RankData(IterableDataset):
+    """The data set of a loop whose batch `n` is batch `n // ranks` of the loader of rank `n % ranks`.
+
+    Attributes:
+        own_loader: the loader that the script has made in this process, and may go on changing.
+        own_rank: the rank for which it has made that.
+        make: returns a new loader of the rank that the script sees meanwhile.
+        as_rank: returns the context in which the script sees a rank.
+        set_epoch: tells a loader its epoch, as the framework does.
+        length: the number of batches that a rank's loader tells, if it does.
+        repeats: the loaders start over when they end, and no epoch ends there.
+        has_indices: a loader's batches follow from its batch sampler, so it can begin anywhere in an epoch.
+        are_alike: all loaders have the same batches if they draw the same numbers, so each rank needs its own seed.
+        digest: a digest of rank 0's first batch, as this process makes it.
+    """
+
+    ranks: int
+    own_loader: Any
+    own_rank: int
+    make: Callable[[], Any]
+    as_rank: Callable[[int], AbstractContextManager[Any]]
+    set_epoch: Callable[[Any, int], None]
+    length: int | None
+    repeats: bool
+    has_indices: bool = False
+    are_alike: bool = False
+    digest: str = ""
+
+    def __iter__(self) -> Iterator[Any]:
+        raise TypeError("the loaders of ranks are read by a job's loop")

@@ -1,0 +1,291 @@
+"""The batches of a loop in which each rank has its own loader; see `RankData`.
+
+A worker reads only the loaders of the ranks whose batches it computes. When it takes over a rank, it makes that rank's
+loader, and brings it to the present batch.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.base.log import worker_log
+from elaswave.config import ENDLESS
+from elaswave.errors import NotElastic
+from elaswave.script.data.batches import Batches, digest_with_objects
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.rank_data import RankData
+from elaswave.script.data.seeds import DATA, seed_all
+from elaswave.script.data.streams import Stream, Upcoming, WholeStream, no_batches_error
+from elaswave.state.rng import GLOBAL_GENERATORS, key_of, restoring
+
+IDLE_STEPS_MAX = 4  # after which a further rank's loader is closed
+UNEVEN = ("has more batches on some ranks than on others", "give all ranks equally many, as DDP needs, too")
+UNREPEATABLE = (
+    "begins with another batch each time it is read, so no other worker could go on with it",
+    "make its iterator and its random generators in __iter__, from a seed",
+)
+HAS_CHANGED = (
+    "the script's loader has changed since it was made, and the one that this worker makes for rank {rank} lacks that "
+    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/loaders.md"
+)
+
+
+def compared(data: RankData) -> RankData:
+    """Return the data with what the first batches of ranks 0 and 1 tell of it.
+
+    Raises NotElastic if a rank's loader doesn't repeat its first batch.
+    """
+    loader = _made(data, 0)
+    data = replace(data, has_indices=_has_indices(data, loader))
+    digest = _first_digest(data, loader, 0)
+    are_alike = digest == _first_digest(data, _made(data, 1), 1)
+    if not are_alike and digest != _first_digest(data, _made(data, 0), 0):
+        raise NotElastic("the training loader", type(data.own_loader).__name__, *UNREPEATABLE)
+    return replace(data, are_alike=are_alike, digest=digest)
+
+
+def _made(data: RankData, rank: int) -> Any:
+    with restoring(GLOBAL_GENERATORS), data.as_rank(rank):
+        return data.make()
+
+
+def _has_indices(data: RankData, loader: Any) -> bool:
+    """Return whether a loader yields the batches of its batch sampler. A subclass's own iteration is compared."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return False
+    if loader.batch_sampler is None or type(loader).__len__ is not DataLoader.__len__:
+        return False
+    if type(loader).__iter__ is DataLoader.__iter__:
+        return True
+    digests = set[str]()
+    for iterate in (iter, DataLoader.__iter__):
+        fresh = _made(data, 0)
+        with restoring(GLOBAL_GENERATORS), data.as_rank(0):
+            seed_all(0, DATA)
+            digests.add(digest_with_objects(next(iterate(fresh), None)))
+    return len(digests) == 1
+
+
+def _first_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
+    with restoring(GLOBAL_GENERATORS), closing(RankReader(data, loader, rank, seed)) as reader:
+        return digest_with_objects(reader.get((epoch, 0)))
+
+
+class _Iterated(IterableDataset):
+    """A loader of any class as iterable data, whose samples are its batches."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._loader)
+
+
+class RankReader:
+    """Reads one rank's loader by the numbers that the batches have in it, while the script sees that rank.
+
+    Attributes:
+        stream: the reader of a loader that must be read in order; None for one with indices.
+        idle_steps: the number of steps that have begun since its last batch.
+    """
+
+    def __init__(
+        self, data: RankData, loader: Any, rank: int, seed: int, per_step: int = 1, upcoming: Upcoming | None = None
+    ) -> None:
+        self._data = data
+        self._as_rank = partial(data.as_rank, rank)
+        self._set_epoch = partial(data.set_epoch, loader)
+        self._epoch = -1
+        self._is_prefetched = upcoming is not None
+        self.idle_steps = 0
+        self.stream: WholeStream | None = None
+        seed = key_of(seed, rank) if data.are_alike else seed
+        if data.has_indices:
+            with self._as_rank():
+                self._indexed = Batches(loader, seed, upcoming or (lambda _: iter(())), is_of_rank=True)
+        elif isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
+            self.stream = WholeStream(loader, seed, per_step, self._set_epoch)
+        else:
+            unbatched = DataLoader(_Iterated(loader), batch_size=None, collate_fn=lambda batch: batch)
+            self.stream = WholeStream(unbatched, seed, per_step, self._set_epoch)
+
+    def size(self, epoch: int, needed: range) -> int:
+        """Return the number of batches in an epoch. It is exact at least if the epoch ends with the `needed` ones."""
+        with self._as_rank():
+            if self.stream is None:
+                self._begin_epoch(epoch)
+                return self._indexed.size(epoch, needed) or 0
+            told = self._data.length or ENDLESS * max(1, len(needed))
+            if not needed or needed.start >= told:
+                return told
+            known = needed.start + self.stream.num_left(
+                (epoch, needed.start), min(len(needed) + 1, told - needed.start)
+            )
+        return known if known <= needed.stop else told
+
+    def get(self, position: BatchPosition) -> Any:
+        self.idle_steps = 0
+        epoch, number = position
+        with self._as_rank():
+            if self.stream is None:
+                self._begin_epoch(epoch)
+                return (self._indexed.get if self._is_prefetched else self._indexed.get_without_processes)(position)
+            if self._data.repeats or self.stream.has_batch(position):
+                return self.stream.get(position)
+        loader = self._data.own_loader
+        raise NotElastic("the training loader", type(loader).__name__, *UNEVEN) if number else no_batches_error(loader)
+
+    def _begin_epoch(self, epoch: int) -> None:
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self._set_epoch(epoch)
+
+    def close(self) -> None:
+        (self.stream or self._indexed).close()
+
+
+class RankLoaders(Stream):
+    """The batches of all ranks in turn. Its `bookmarks` are those of the ranks' streams, by rank."""
+
+    is_read_by_all = False
+
+    def __init__(self, data: RankData, seed: int, upcoming: Upcoming, per_step: int) -> None:
+        super().__init__()
+        self._data = data
+        self._seed = seed
+        self._upcoming = upcoming
+        self._per_step = per_step
+        self._readers = dict[int, RankReader]()
+        self._present_rank = data.own_rank  # whose loader tells where the epoch ends
+        self._last_round: int | None = None  # of the epoch, if the present step has that
+        self._own_beginning = -1, ""  # an epoch, and the digest of its first batch in the script's own loader
+        self._compared_epoch: float = -1
+        self._is_in_steps = False
+        self.bookmarks = {}
+
+    def size(self, epoch: int, needed: range) -> int | None:
+        if self._data.repeats:
+            return None
+        ranks = self._data.ranks
+        rounds = range(needed.start // ranks, needed.stop // ranks)
+        size = self._reader_of(self._present_rank).size(epoch, rounds)
+        self._last_round = size if size <= rounds.stop else None
+        return size * ranks
+
+    def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
+        """Let the readers drop the batches of earlier steps, and close those of ranks that others compute now."""
+        self._is_in_steps = True
+        super().begin_step(position, keeps_last=keeps_last)
+        for rank, reader in [*self._readers.items()]:
+            reader.idle_steps += 1
+            if reader.idle_steps > IDLE_STEPS_MAX and rank not in (self._data.own_rank, self._present_rank):
+                self._readers.pop(rank).close()
+            elif reader.stream is not None:
+                reader.stream.begin_step((position[0], position[1] // self._data.ranks), keeps_last=keeps_last)
+
+    def get(self, position: BatchPosition) -> Any:
+        epoch = position[0]
+        number, rank = divmod(position[1], self._data.ranks)
+        if self._is_in_steps:  # a replay needs only some batch
+            self._present_rank = rank
+            if rank != self._data.own_rank and epoch > self._compared_epoch:
+                self._compare_own_loader(epoch, rank)
+        batch = self._reader_of(rank).get((epoch, number))
+        if rank == self._data.own_rank and not number and self._own_beginning[0] != epoch:
+            self._own_beginning = epoch, digest_with_objects(batch)
+        return batch
+
+    def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
+        """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""
+        data = self._data
+        first_digest = partial(_first_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
+        if self._own_beginning[0] != epoch:
+            if (reader := self._readers.pop(data.own_rank, None)) is not None:
+                reader.close()  # a loader may allow only one iteration at a time
+            self._own_beginning = epoch, first_digest(data.own_loader)
+        self._compared_epoch = epoch
+        if first_digest(_made(data, data.own_rank)) != self._own_beginning[1]:
+            self._compared_epoch = float("inf")
+            worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
+
+    def _reader_of(self, rank: int) -> RankReader:
+        data = self._data
+        if rank not in self._readers:
+            loader = data.own_loader if rank == data.own_rank else _made(data, rank)
+            upcoming = partial(self._upcoming_of, rank)
+            reader = self._readers[rank] = RankReader(
+                data, loader, rank, self._seed, self._per_step // data.ranks, upcoming
+            )
+            if reader.stream is not None:
+                reader.stream.resume(self.bookmarks.get(str(rank), []))
+                reader.stream.begin_step((self._first_needed[0], self._first_needed[1] // data.ranks))
+        return self._readers[rank]
+
+    def _upcoming_of(self, rank: int, position: BatchPosition) -> Iterator[BatchPosition]:
+        """Yield the batches that this worker will need of a rank, by their numbers in that rank's loader."""
+        ranks = self._data.ranks
+        last = position[1] * ranks + rank
+        for epoch, number in self._upcoming((position[0], last)):
+            if number > last + 2 * self._per_step:  # another worker has this rank from here on
+                return
+            if number % ranks == rank:
+                last = number
+                yield epoch, number // ranks
+
+    def report(self, *, is_first: bool = True) -> Any:
+        """Return where this worker has found the epoch's end, and new bookmarks of the ranks that it reads."""
+        streams = {rank: reader.stream for rank, reader in self._readers.items() if not reader.idle_steps}
+        bookmarks = {str(rank): stream and stream.report() for rank, stream in streams.items()}
+        return [self._last_round, {rank: bookmark for rank, bookmark in bookmarks.items() if bookmark}]
+
+    def learn(self, reports: Sequence[Any]) -> None:
+        """Keep each rank's last two bookmarks. Raises NotElastic if the ranks' epochs end at different batches."""
+        if len({last_round for last_round, _ in reports}) > 1:
+            raise NotElastic("the training loader", type(self._data.own_loader).__name__, *UNEVEN)
+        if newest := {rank: bookmark for _, bookmarks in reports for rank, bookmark in bookmarks.items()}:
+            self.resume(self.bookmarks | {rank: [*self.bookmarks.get(rank, [])[-1:], newest[rank]] for rank in newest})
+
+    def resume(self, bookmarks: Any) -> None:
+        self.bookmarks = bookmarks if isinstance(bookmarks, dict) else {}  # unless the script has changed its data
+        for rank, reader in self._readers.items():
+            if reader.stream is not None:
+                reader.stream.resume(self.bookmarks.get(str(rank), []))
+
+    def close(self) -> None:
+        while self._readers:
+            self._readers.popitem()[1].close()
+
+
+class RankBatches(Batches):
+    """The batches of a loader over `RankData`."""
+
+    def _open_stream(self) -> RankLoaders:
+        data: Any = self._loader.dataset
+        return RankLoaders(data, self._seed, self._upcoming, self._per_step)
+
+    def size(self, epoch: int, needed: range = range(0)) -> int | None:
+        return self.stream.size(epoch, needed)
+
+    def identity(self) -> str:
+        data: Any = self._loader.dataset
+        return f"{type(data.own_loader).__name__} (of ranks)"
+
+    def contents_of_objects(self) -> str:
+        """Return the digest of rank 0's first batch. It differs if the script keeps its rank in a variable."""
+        data: Any = self._loader.dataset
+        return data.digest
+
+    def digest_of_beginning(self, epoch: int) -> str:
+        return self.contents_of_objects()
+
+    def resume(self, state: Any) -> None:
+        self.stream.resume(state.get("stream"))
+
+
+def reader_for(loader: Any) -> Callable[..., Batches]:
+    """Return the class that reads a loop's loader."""
+    return RankBatches if isinstance(getattr(loader, "dataset", None), RankData) else Batches

@@ -1,0 +1,70 @@
+"""A script that divides, counts or saves by its rank trains what torchrun trains, also through kills and resumes."""
+
+import json
+import re
+from contextlib import closing
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+from test_generated_scripts import is_close, results_in
+from test_rank_group import ELASTIC
+
+SCRIPT = str(ROOT / "tests/support/own_loaders_script.py")
+CASES = {
+    "trainer": "sampling,own class,sampler,subclass,stream,split",
+    "lightning": "own class,sampler,subclass,stream",
+}
+
+
+def run(folder, framework, cases=None, kills=None, **variables):
+    variables |= {"FRAMEWORK": framework, "CASES": cases or CASES[framework], "KILLS": json.dumps(kills or {})}
+    with closing(TrainJob(folder)) as job:
+        if folder.name == "stock":
+            agent = job.stock_torchrun(2, [SCRIPT], variables)
+        else:
+            agent = job.torchrun(
+                2, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC | variables
+            )
+        status = job.ended(agent, 240)
+        output = job.output(agent)
+    assert status == 0, output
+    assert output.count("died: SIGKILL") == len(kills or ()), output
+    assert not re.search("was ended|has changed since it was made", output), output
+    results = results_in(output, output)
+    assert [*results] == variables["CASES"].split(","), output
+    return results
+
+
+@pytest.fixture(scope="module", params=CASES)
+def healthy(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("healthy")
+    return request.param, folder, run(folder, request.param)
+
+
+def test_each_case_gives_what_torchrun_gives(healthy, tmp_path):
+    framework, _, results = healthy
+    stock = run(tmp_path / "stock", framework)
+    assert {case: (ours, stock[case]) for case, ours in results.items() if not is_close(ours, stock[case])} == {}
+
+
+@pytest.mark.parametrize("is_thorough", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_kills_change_no_bit(healthy, is_thorough, tmp_path):
+    framework, _, results = healthy
+    cases = [*results] if is_thorough else [*results][:2]
+    kills = {case: (number + is_thorough) % 2 for number, case in enumerate(cases)}
+    assert run(tmp_path, framework, ",".join(cases), kills) == {case: results[case] for case in cases}
+
+
+@pytest.mark.slow
+def test_a_resume_changes_no_bit(healthy, tmp_path):
+    framework, folder, results = healthy
+    assert run(tmp_path, framework, RESUME=str(folder)) == results
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("framework", "case"), [("trainer", "sampling"), ("lightning", "own class")])
+def test_a_sharded_model_trains_the_same_through_a_kill(framework, case, tmp_path):
+    sharded = run(tmp_path / "healthy", framework, case, SHARDED="1")
+    assert run(tmp_path / "killed", framework, case, {case: 1}, SHARDED="1") == sharded
+    assert is_close(sharded[case], run(tmp_path / "stock", framework, case)[case])

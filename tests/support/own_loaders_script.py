@@ -1,0 +1,203 @@
+"""An unedited script that trains once for each of the CASES, which divide, count or save by the rank.
+
+KILLS has, for some cases, the rank that kills itself in step 3. With RESUME, each case goes on after step 5.
+"""
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+FRAMEWORK = os.environ["FRAMEWORK"]
+KILLS = json.loads(os.environ.get("KILLS", "{}"))
+RESUME = os.environ.get("RESUME")
+IS_SHARDED = "SHARDED" in os.environ
+RANKS = 2
+torch.manual_seed(0)
+ROWS = [{"x": torch.randn(3), "labels": torch.tensor([row % 2, -100 if row % 3 else 1])} for row in range(56)]
+
+
+class Joined:
+    """A loader without a length that joins two batches into one."""
+
+    def __init__(self):
+        self.sampler = DistributedSampler(ROWS)
+        self.inner = DataLoader(ROWS, 1, sampler=self.sampler)
+
+    def set_epoch(self, epoch):
+        self.sampler.set_epoch(epoch)
+
+    def __iter__(self):
+        batches = iter(self.inner)
+        for first, second in zip(batches, batches, strict=False):
+            yield {key: torch.cat([first[key], second[key]]) for key in first}
+
+
+class Scaled(DataLoader):
+    def __iter__(self):
+        return (batch | {"x": batch["x"] * 2} for batch in super().__iter__())
+
+
+class Halves(IterableDataset):
+    def __iter__(self):
+        size = len(ROWS) // dist.get_world_size()
+        return iter(ROWS[dist.get_rank() * size :][:size])
+
+
+LOADERS = {
+    "own class": Joined,
+    "sampler": lambda: DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS), num_workers=1),
+    "subclass": lambda: Scaled(ROWS, 2),
+    "stream": lambda: DataLoader(Halves(), 2),
+}
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(1)
+        self.layer = torch.nn.Linear(3, 4)
+
+    def forward(self, x, labels, **options):
+        loss = torch.nn.functional.cross_entropy(self.layer(x).view(-1, 2), labels.view(-1), reduction="sum")
+        return {"loss": loss / options.get("num_items_in_batch", 4)}
+
+
+def die_once(case, step):
+    mark = Path(f"died in {case}")
+    if step == 2 and KILLS.get(case) == dist.get_rank() and not mark.exists():
+        mark.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def await_replacement(case, step):
+    """Hold the survivor, which would otherwise finish the training alone."""
+    if step == 4 and case in KILLS:
+        from support.replaced import await_members
+
+        await_members(sys.modules["elaswave.integrations.interface.launched"].role.job, RANKS)
+
+
+def with_trainer(case):
+    import transformers
+
+    class Plain(transformers.Trainer):
+        def compute_loss(self, model, inputs, *rest, **more):
+            die_once(case, self.state.global_step)
+            return super().compute_loss(model, inputs, *rest, **more)
+
+    class Loading(Plain):
+        def get_train_dataloader(self):
+            return LOADERS[case]()
+
+    class Sampling(Plain):
+        def get_batch_samples(self, batches, number, device):
+            batches, items = super().get_batch_samples(batches, number, device)
+            self.offset = sum(batch["x"].mean() for batch in batches)
+            largest = self.accelerator.gather(self.offset).max()
+            for batch in batches:
+                batch["x"] += largest + self.args.process_index
+            return batches, items + 1
+
+        def compute_loss(self, model, inputs, *rest, **more):
+            return super().compute_loss(model, inputs | {"x": inputs["x"] - self.offset}, *rest, **more)
+
+        def save_model(self, output_dir=None, _internal_call=False):
+            super().save_model(output_dir, _internal_call)
+            ranks = self.accelerator.gather(torch.tensor(self.args.process_index)).tolist()
+            Path(output_dir).mkdir(parents=True, exist_ok=True)
+            Path(output_dir, f"rank-{self.args.process_index}.json").write_text(json.dumps(ranks))
+
+    class Waiting(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            await_replacement(case, state.global_step)
+
+    args = transformers.TrainingArguments(
+        case,
+        max_steps=10,
+        per_device_train_batch_size=4 if case == "split" else 2,
+        gradient_accumulation_steps=2,
+        accelerator_config={"split_batches": case == "split"},
+        train_sampling_strategy="sequential",
+        optim="sgd",
+        learning_rate=0.2,
+        save_steps=5,
+        disable_tqdm=True,
+        **({"fsdp": True} if IS_SHARDED else {"use_cpu": True}),
+    )
+    kind = {"sampling": Sampling, "split": Plain}.get(case, Loading)
+    trainer = kind(Net(), args, train_dataset=ROWS, callbacks=[Waiting()])
+    counts = [len(trainer.get_train_dataloader())] if kind is not Loading else []
+    trainer.train(RESUME and f"{RESUME}/{case}/checkpoint-5")
+    counts += [json.loads(path.read_text()) for path in Path(case).glob("checkpoint-10/rank-*")]
+    if case == "split":
+        counts.append(trainer.evaluate(ROWS[:16])["eval_loss"])
+    return trainer.model, [trainer.state.global_step, *counts]
+
+
+def with_lightning(case):
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+
+        def train_dataloader(self):
+            return LOADERS[case]()
+
+        def training_step(self, batch, _):
+            die_once(case, self.global_step)
+            return self.net(**batch)["loss"]
+
+        def on_before_optimizer_step(self, _):
+            await_replacement(case, self.global_step + 1)
+
+        def validation_step(self, batch, _):
+            self.log("loss", self.net(**batch)["loss"], sync_dist=True)
+
+        def val_dataloader(self):
+            return DataLoader(ROWS[:4], 2)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.2)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(case, "{step}", every_n_train_steps=1, save_top_k=-1)
+    options = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "callbacks": [saving]}
+    options |= {"accelerator": "cpu", "devices": RANKS, "strategy": "fsdp" if IS_SHARDED else "ddp"}
+    trainer = lightning.Trainer(max_epochs=2, accumulate_grad_batches=3 if case == "stream" else 2, **options)
+    module = Module()
+    trainer.fit(module, ckpt_path=RESUME and f"{RESUME}/{case}/step=5.ckpt")
+    return module.net, [trainer.global_step, float(trainer.callback_metrics["loss"])]
+
+
+def with_fabric(case):
+    import lightning
+
+    fabric = lightning.Fabric(accelerator="cpu", devices=RANKS, strategy="ddp")
+    fabric.launch()
+    net = Net()
+    model, optimizer = fabric.setup(net, torch.optim.SGD(net.parameters(), 0.2))
+    loader = fabric.setup_dataloaders(LOADERS[case]())
+    step = 0
+    for _ in range(2):
+        for batch in loader:
+            die_once(case, step)
+            fabric.backward(model(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+            step += 1
+    return net, [step]
+
+
+for case in os.environ["CASES"].split(","):
+    net, counts = globals()[f"with_{FRAMEWORK}"](case)
+    weight = net.layer.weight.full_tensor() if IS_SHARDED else net.layer.weight
+    if dist.get_rank() == 0:
+        os.write(1, f"RESULT {case} = {json.dumps([counts, weight.tolist()])};\n".encode())

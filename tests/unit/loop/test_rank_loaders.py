@@ -1,0 +1,128 @@
+"""Each rank's own loader gives the same batches in whichever worker, which reads no more of it than it needs."""
+
+import itertools
+from contextlib import contextmanager
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from elaswave.errors import NotElastic
+from elaswave.script.data import rank_loaders
+from elaswave.script.data.rank_data import RankData
+from elaswave.script.data.rank_loaders import RankLoaders, compared
+
+RANKS = 3
+seen = SimpleNamespace(rank=None, rows=[])
+
+
+@contextmanager
+def as_rank(rank):
+    before, seen.rank = seen.rank, rank
+    yield
+    seen.rank = before
+
+
+def loaders_of(make, own_rank=0, repeats=False):
+    with as_rank(own_rank):
+        own = make()
+    options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, "repeats": repeats}
+    data = compared(RankData(ranks=RANKS, own_loader=own, own_rank=own_rank, make=make, **options))
+    seen.rows = []
+    return RankLoaders(data, 7, lambda _: iter(()), RANKS), own
+
+
+def take(loaders, step, rank):
+    loaders.size(0, range(step * RANKS, (step + 1) * RANKS))
+    loaders.begin_step((0, step * RANKS))
+    return loaders.get((0, step * RANKS + rank))
+
+
+class Rows:
+    def __len__(self):
+        return 3000
+
+    def __getitem__(self, row):
+        seen.rows.append(row)
+        return row
+
+
+class Strided:
+    def __init__(self, rows=30):
+        self.rows = rows
+        self.offset = 0
+
+    def __iter__(self):
+        return (Rows()[row] + self.offset for row in range(seen.rank, self.rows, RANKS))
+
+
+class Resumable(IterableDataset):
+    done = 0
+
+    def __iter__(self):
+        while True:
+            self.done += 1
+            yield Rows()[(self.done - 1) * RANKS + seen.rank]
+
+    def state_dict(self):
+        return {"done": self.done}
+
+    def load_state_dict(self, state):
+        self.done = state["done"]
+
+
+def test_a_healthy_worker_reads_each_batch_of_its_own_rank_once_and_finds_the_epochs_end():
+    loaders, _ = loaders_of(Strided, own_rank=1)
+    assert [take(loaders, step, 1) for step in range(10)] == seen.rows == [*range(1, 30, RANKS)]
+    assert loaders.size(0, range(27, 30)) == 30
+
+
+def test_a_loader_with_indices_is_taken_over_without_its_earlier_batches():
+    loaders, _ = loaders_of(lambda: DataLoader(Rows(), sampler=DistributedSampler(Rows(), RANKS, seen.rank, False)))
+    assert take(loaders, 900, 2) == 2702
+    assert len(seen.rows) <= 3
+
+
+@pytest.mark.filterwarnings("ignore:.set_vital")
+def test_a_stateful_stream_is_taken_over_from_the_failed_workers_bookmark():
+    failed, survivor = (loaders_of(lambda: StatefulDataLoader(Resumable()), rank, True)[0] for rank in (1, 0))
+    for step in range(100):
+        take(failed, step, 1), take(survivor, step, 0)
+        reports = [survivor.report(), failed.report()]
+        failed.learn(reports), survivor.learn(reports)
+    seen.rows = []
+    assert take(survivor, 100, 1) == 301
+    assert len(seen.rows) <= 10
+
+
+def test_ranks_that_shuffle_the_same_data_get_orders_of_their_own_in_any_worker():
+    first, second = (loaders_of(lambda: DataLoader(Rows(), 8, shuffle=True), rank)[0] for rank in (0, 1))
+    assert not torch.equal(take(first, 5, 0), take(first, 5, 1))
+    assert torch.equal(take(first, 5, 1), take(second, 5, 1))
+
+
+def test_ranks_whose_epochs_end_at_different_batches_are_refused():
+    longer, shorter = (loaders_of(lambda: Strided(7), rank)[0] for rank in (0, 1))
+    take(longer, 1, 0), take(shorter, 1, 1)
+    with pytest.raises(NotElastic, match="more batches on some ranks"):
+        longer.learn([longer.report(), shorter.report()])
+    with pytest.raises(NotElastic, match="more batches on some ranks"):
+        take(longer, 2, 1)
+
+
+def test_a_loader_that_cannot_be_read_again_is_refused():
+    counter = itertools.count()
+    with pytest.raises(NotElastic, match="another batch each time"):
+        loaders_of(lambda: counter)
+
+
+@pytest.mark.parametrize("offset", [0, 5])
+def test_a_survivor_warns_once_if_the_script_has_changed_its_own_loader(offset, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(rank_loaders.worker_log, "warning", warnings.append)
+    loaders, own = loaders_of(Strided)
+    own.offset = offset
+    assert [take(loaders, 0, 0), take(loaders, 1, 1), take(loaders, 2, 1)] == [offset, 4, 7]
+    assert len(warnings) == bool(offset)
