@@ -146,6 +146,7 @@ class _Evaluation:
         trainer = self._trainer
         undo = mark_attributes(trainer)
         replacements: dict[str, Any] = {"prediction_step": self._predict_round, "preprocess_logits_for_metrics": None}
+        replacements["num_examples"] = self._with_ranks(trainer.num_examples)
         if trainer.compute_metrics is not None:
             replacements["compute_metrics"] = self._with_ranks(trainer.compute_metrics)
         handler = trainer.callback_handler
