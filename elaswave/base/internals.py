@@ -174,6 +174,7 @@ ACCELERATE_INTERNALS = Patch(
 
 ACCELERATOR_INTERNALS = Patch(
     name="accelerator-internals",
+    replaces=("accelerate.data_loader:skip_first_batches",),
     reads=(
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers}",
@@ -185,7 +186,6 @@ ACCELERATOR_INTERNALS = Patch(
         "accelerate.accelerator:Accelerator.backward": ("bc66b025",),
         "accelerate.accelerator:Accelerator.prepare_data_loader": ("097d2911",),
         "accelerate.accelerator:Accelerator.prepare_scheduler": ("a2af571e",),
-        "accelerate.accelerator:Accelerator.skip_first_batches": ("6c8776ce",),
     },
     reason="The elastic `Accelerator` assigns batches to workers, and accumulates their gradients.",
     tested="accelerate",

@@ -44,7 +44,9 @@ except KeyboardInterrupt:
 REFUSED = """
 import os
 from accelerate import Accelerator, DataLoaderConfiguration
-accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(split_batches=True))
+from torch.utils.data import DataLoader
+accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(dispatch_batches=True))
+accelerator.prepare(DataLoader(range(8)))
 restarts = os.environ["TORCHELASTIC_RESTART_COUNT"]
 accelerator.wait_for_everyone()  # who ends earlier can't answer others that still connect
 print(f"processes: {accelerator.num_processes} restarts: {restarts}")

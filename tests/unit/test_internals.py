@@ -45,7 +45,7 @@ CHECKED_FOR = {
 }
 """By the beginning of a file's path: the declarations that are checked when it is used, besides its own patches."""
 OWN_NAMES = {"_next_batch", "_has_begun", "_begin_anew", "_journal_entry", "_take_journal_results", "_count_first"}
-OWN_NAMES |= {"_before_backward"}
+OWN_NAMES |= {"_before_backward", "_rank_gradients", "_summed_rounds"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
@@ -57,6 +57,7 @@ NOT_RELIED_ON = {
     "engines/sharded/mixed_gradients.py": "_weight",
     "engines/sharded/process_group.py": "_engine",
     "engines/sharded/served_check.py": "_count_of",
+    "integrations/accelerate/loaders.py": "_settings",
     "integrations/lightning/package.py": "_update_fabric_loader",
     "integrations/interface/loops/script_loop.py": "_next_number _last_counts",
     "integrations/sharding/zero_engine.py": "_zero3_consolidated_16bit_state_dict",
@@ -81,6 +82,9 @@ NOT_RELIED_ON = {
     "script/variables/values.py": "_hooks_with_kwargs _hooks_always_called",
     # treated specially where they occur, and not missed otherwise
     "integrations/interface/data_parallel.py": "_distributed",
+    "integrations/interface/peer_objects.py": (
+        "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils"
+    ),
     "launch/worker/gpu_gate.py": "_get_device_properties",
     "launch/worker/import_hooks.py": "_io",
     "state/numerics/exemptions.py": (

@@ -10,24 +10,25 @@ import os
 import shutil
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import accelerate
 import torch
+from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.state import GradientState
 from accelerate.utils import send_to_device
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.internals import ACCELERATOR_INTERNALS, ACCELERATOR_TP_INTERNALS
+from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
-from elaswave.integrations.accelerate import checkpoints
-from elaswave.integrations.accelerate.shares import share_of
+from elaswave.integrations.accelerate import checkpoints, loaders, split_batches
+from elaswave.integrations.accelerate.shares import DispatchedShare, RankShare
 from elaswave.integrations.accelerate.trigger import Trigger
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role
@@ -62,7 +63,23 @@ NOT_ACCUMULATED = (
     "counts here for every `backward`, but Accelerate itself accumulates only within `accelerator.accumulate(model)`",
     "compute each batch in that context",
 )
+NOT_STATEFUL = (
+    "use_stateful_dataloader has no effect, so a run that resumes within an epoch goes on with the next one, unless "
+    "the script calls skip_first_batches"
+)
+UNSHARED_FILES = (
+    "a save hook waits for the other ranks, but they don't find this rank's files in their folder, which get into the "
+    "checkpoint afterwards. If the hook merges files, gather their values instead"
+)
 STAGING_FOLDER = ".elaswave-shards"  # beside the checkpoints
+LOADER_OPTIONS = (
+    "split_batches",
+    "dispatch_batches",
+    "even_batches",
+    "use_seedable_sampler",
+    "data_seed",
+    "non_blocking",
+)
 PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_config")
 
 
@@ -90,18 +107,14 @@ class Accelerator(accelerate.Accelerator):
         launched.check_launcher()
         self.__sharded = _take_sharded_models(more)
         self.__trigger = Trigger()
-        self.__zero_save_hooks = OrderedDict[int, Callable[..., None]]()
+        self.__save_hooks = OrderedDict[int, Callable[..., None]]()
         check_script_state(job, is_sharded=self.__sharded is not None)
         for name, remedy in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise NotElastic(f"Accelerator.{name}", type(more[name]).__name__, "is not elastic", remedy)
         super().__init__(*args, **more)
         config = self.dataloader_config
-        for name in ("split_batches", "dispatch_batches"):
-            if getattr(config, name):
-                reason = "a step has whole batches of the loader"
-                raise NotElastic(f"DataLoaderConfiguration.{name}", True, reason, "leave it out")
-        places_batches = self.device_placement
+        self.__places_batches = self.device_placement
         if self.__sharded is not None:
             self.__sharded.configure(self)
         self.__job = launched.hold_job(job, seed)
@@ -122,12 +135,11 @@ class Accelerator(accelerate.Accelerator):
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
         self.__training.held.append(self.__trigger.variables)
-        self.__training.around_loop = _as_active_loader
+        self.__training.splits_batches = config.split_batches
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
         )
-        self.__training.share_of = partial(share_of, config, places_batches)
-        if config.dispatch_batches is False or not places_batches:
+        if (config.dispatch_batches is False or not self.__places_batches) and not config.split_batches:
             self.__training.streams_of_ranks = data_parallel.streams_of_ranks
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
@@ -197,18 +209,50 @@ class Accelerator(accelerate.Accelerator):
         super().register_for_checkpointing(*objects)
         self.__job.keep(*objects)
 
-    def prepare_data_loader(self, data_loader: Any, *_: Any, **__: Any) -> "Loader":
-        if isinstance(data_loader, Loader):
+    def prepare_data_loader(
+        self, data_loader: Any, device_placement: Any = None, slice_fn_for_dispatch: Any = None
+    ) -> Any:
+        """Return Accelerate's own loader for this rank, whose loops get their batches from the job."""
+        if isinstance(data_loader, loaders.ElasticIteration):
             return data_loader
         data_parallel.refuse_split_by_node(data_loader)
-        to_device = partial(send_to_device, device=self.device)
-        if (config := self.parallelism_config) is None:
-            return Loader(self.__training, data_loader, to_device)
-        if isinstance(data_loader.dataset, IterableDataset) and self.dataloader_config.dispatch_batches is None:
+        prepare = partial(
+            loaders.prepare_for_rank,
+            data_loader,
+            device=self.device,
+            num_processes=self.__training.data_ranks,
+            put_on_device=self.__places_batches,
+            rng_types=self.rng_types,
+            slice_fn_for_dispatch=slice_fn_for_dispatch,
+            **{name: getattr(self.dataloader_config, name) for name in LOADER_OPTIONS},
+        )
+        is_dispatched = isinstance(prepare(0), DataLoaderDispatcher)
+        self.__check_dispatch(data_loader, slice_fn_for_dispatch if is_dispatched else None)
+        loops = self.__loops_over(data_loader, is_dispatched=is_dispatched)
+        return loaders.RankLoaders(loops, prepare).for_script()
+
+    def __check_dispatch(self, loader: Any, own_slicing: Any) -> None:
+        """Raise NotElastic if Accelerate would cut other batches out of those of rank 0 than the job hands out."""
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        if self.dispatch_batches and not is_stream:
+            reason = "is elastic only for iterable data"
+            raise NotElastic("DataLoaderConfiguration.dispatch_batches", True, reason, "leave it out")
+        if is_stream and self.parallelism_config is not None and self.dispatch_batches is not False:
             remedy = "set dispatch_batches=False"
-            raise NotElastic("DataLoader.dataset", type(data_loader.dataset).__name__, DISPATCHED, remedy)
-        own_copy = copy.deepcopy if config.cp_enabled else lambda batch: batch  # it is cut in place, and may come again
-        return Loader(self.__training, data_loader, lambda batch: to_device(own_copy(batch)))
+            raise NotElastic("DataLoader.dataset", type(loader.dataset).__name__, DISPATCHED, remedy)
+        if own_slicing is not None and self.__training.data_ranks > 1:
+            difference = NotElastic("slice_fn_for_dispatch", "given", "is not called", "set dispatch_batches=False")
+            launched.report_difference(difference)
+
+    def __loops_over(self, loader: Any, *, is_dispatched: bool) -> Loader:
+        training = self.__training
+        is_cut = self.parallelism_config is not None and self.parallelism_config.cp_enabled
+        to_device = partial(_copy_to_device if is_cut else send_to_device, device=self.device)
+        share_of = partial(DispatchedShare if is_dispatched else RankShare, self.dataloader_config)
+        if not self.split_batches or training.data_ranks == 1:
+            return Loader(training, loader, to_device, share_of)
+        parts = split_batches.in_parts(loader, training.data_ranks, is_dispatched=is_dispatched)
+        return Loader(training, parts, to_device, lambda _, rank, ranks: share_of(loader, rank, ranks))
 
     def maybe_context_parallel(self, *args: Any, **more: Any) -> Any:
         """Return Accelerate's context for context parallelism, or an empty one where the world size is 1.
@@ -226,12 +270,11 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare_scheduler(self, scheduler: LRScheduler) -> Any:
         prepared = self.__sharded and self.__sharded.prepare_schedule(scheduler, self._optimizers)
-        prepared = prepared or Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
+        prepared = prepared or Scheduler(
+            scheduler, self._optimizers, self.step_scheduler_with_optimizer, self.split_batches
+        )
         self._schedulers.append(prepared)
         return prepared
-
-    def skip_first_batches(self, dataloader: "Loader", num_batches: int = 0) -> "Loader":
-        return dataloader.skipping(num_batches)
 
     def _do_sync(self) -> None:
         """Count a batch as its rank would, whichever worker computes it. `accumulate` calls this.
@@ -240,6 +283,7 @@ class Accelerator(accelerate.Accelerator):
         """
         self.__asks_to_accumulate = True
         training = self.__training
+        training.shows_rank_gradients = True
         self.step = 0 if training.is_in_last_round else training.present_round + 1
         self.gradient_state._set_sync_gradients(training.is_in_last_round_of_step)
 
@@ -262,11 +306,16 @@ class Accelerator(accelerate.Accelerator):
 
     def clip_grad_norm_(self, *args: Any, **more: Any) -> Any:
         """Clip the gradients, and return their norm. With DeepSpeed's plugin only its config clips them."""
-        if self.__sharded is not None and not self.__training.is_step_complete:
+        if (self.__sharded is not None or self.scaler is not None) and not self.__training.is_step_complete:
             return torch.zeros((), device=self.device)
         if self.__sharded is not None and self.__sharded.deepspeed is not None:
             return self.__sharded.gradient_norm
         return self.__training.norm_before_clipping(super().clip_grad_norm_(*args, **more))
+
+    def clip_grad_value_(self, *args: Any, **more: Any) -> None:
+        """Clip the gradients by value, unless they are still scaled; see `unscale_gradients`."""
+        if self.scaler is None or self.__training.is_step_complete:
+            super().clip_grad_value_(*args, **more)
 
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
         """Return a model's state dict. With a sharded model only the main process gets the weights."""
@@ -297,52 +346,98 @@ class Accelerator(accelerate.Accelerator):
         yield
 
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
-        """Save a checkpoint, which appears complete or not at all. The main process writes it."""
-        staging = self.__stage_sharded_states(output_dir)
-        if not self.is_main_process:
-            if not role.is_in_extra_batch:
-                self.project_configuration.iteration += 1  # the number of the next automatically named folder
+        """Save a checkpoint, which appears complete or not at all. The main process writes it.
+
+        A script may call this on the main process alone, so that waits for nobody. Other ranks add their hooks' files.
+        """
+        project = self.project_configuration
+        final = checkpoints.final_folder(project, output_dir)
+        if role.is_in_extra_batch:
             role.pass_barrier()
-            return output_dir
+            return final
+        staging = self.__stage_sharded_states(final)
+        write = partial(self.__write_state, staging, *args, **more)
+        has_hooks = bool(self.__save_hooks) and staging is None
+        is_main = self.is_main_process
+        is_successor = False
+        if is_main or has_hooks:
+            with self.__writing(final) if is_main else self.__adding_to(final) as folder:
+                weights = self.__run_save_hooks(folder) if has_hooks else None
+                # A collective in a hook has ended the wait for the main process, which may yet fail.
+                is_successor = has_hooks and self.is_main_process and not is_main
+                if is_main:
+                    write(folder=folder, weights=weights)
+        if is_successor:
+            with role.working_alone(), self.__writing(final) as folder:
+                write(folder=folder, weights=self.__run_save_hooks(folder))
+        elif not is_main:
+            project.iteration += 1  # the number of the next automatically named folder
+        role.pass_barrier()  # until here, a successor would need the staged files
+        if is_main and staging is not None:
+            shutil.rmtree(staging.parent)
+        return final
+
+    def __writing(self, final: Path) -> AbstractContextManager[Path]:
         self.__runtime.confirm_owner()
-        final = checkpoints.final_folder(self.project_configuration, output_dir)
-        writing = checkpoints.writing(self.project_configuration, final)
-        with role.working_alone(), writing as folder, self.__without_sharded_states():
-            super().save_state(str(folder), *args, **more)
+        return checkpoints.writing(self.project_configuration, final, has_hooks=bool(self.__save_hooks))
+
+    @contextmanager
+    def __adding_to(self, final: Path) -> Iterator[Path]:
+        """Yield the folder for the hooks of a rank other than the main one, whose files go into the checkpoint."""
+        barriers_before = launched.world.num_barriers
+        with checkpoints.scratch_folder(final) as folder:
+            yield folder
+            if any(folder.iterdir()) and not launched.world.is_repeating:
+                if launched.world.num_barriers != barriers_before:
+                    worker_log.warning(UNSHARED_FILES)
+                self.__runtime.confirm_owner()
+                checkpoints.add_files(folder, final)
+
+    def __run_save_hooks(self, folder: Path) -> list[Any]:
+        """Call the script's hooks, and return the weights that they leave to be written."""
+        models = self._models if self.__sharded is None else ()
+        weights = [self.get_state_dict(model, unwrap=False) for model in models]
+        for hook in [*self.__save_hooks.values()]:
+            hook(self._models, weights, str(folder))
+        return weights
+
+    def __write_state(
+        self, staging: Path | None, *args: Any, folder: Path, weights: list[Any] | None, **more: Any
+    ) -> None:
+        """Let Accelerate write to a folder, and add the staged files. `weights` are what hooks have left, if any."""
+
+        def choose_weights(_models: Any, written: list[Any], _folder: str) -> None:
+            written[:] = written if weights is None else weights
+
+        with role.working_alone(), self.__without_sharded_states():
+            with super().register_save_state_pre_hook(choose_weights):
+                super().save_state(str(folder), *args, **more)
             if staging is not None:
                 _link_entries(staging, folder)
             write_position(folder, self.__training.state())
             self.__runtime.confirm_owner()
-        role.pass_barrier()  # until here, a successor would need the staged files
-        if staging is not None:
-            shutil.rmtree(staging)
-        return final
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
-        """Register a hook that runs before `save_state` writes.
-
-        With ZeRO all workers call it, with the models, as it may gather their weights.
-        """
-        if self.__sharded is None or self.__sharded.deepspeed is None:
-            return super().register_save_state_pre_hook(hook)
-        handle = RemovableHandle(self.__zero_save_hooks)
-        self.__zero_save_hooks[handle.id] = hook
+        """Register a hook that runs on every rank that calls `save_state`."""
+        handle = RemovableHandle(self.__save_hooks)
+        self.__save_hooks[handle.id] = hook
         return handle
 
-    def __stage_sharded_states(self, output_dir: str | None) -> Path | None:
+    def __stage_sharded_states(self, final: Path) -> Path | None:
         """Write sharded models and optimizers to a staging folder, and return that; None if nothing is staged.
 
         All workers do this, before the main process has chosen or created the checkpoint's folder.
         """
-        if self.__sharded is None or role.is_in_extra_batch:
+        if self.__sharded is None:
             return None
-        is_named = output_dir is not None and not self.project_configuration.automatic_checkpoint_naming
-        parent = Path(output_dir).parent if is_named else Path(self.project_dir)
+        parent = Path(self.project_dir) if self.project_configuration.automatic_checkpoint_naming else final.parent
         # one that a failure has left shares the files of a checkpoint, so no other run or step writes there
-        staging = parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}"
-        for hook in [*self.__zero_save_hooks.values()]:
+        staging = (
+            parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}" / (final.resolve().name or "root")
+        )
+        if self.__save_hooks:
             staging.mkdir(parents=True, exist_ok=True)
-            hook(self._models, [], str(staging))
+            self.__run_save_hooks(staging)
         self.__sharded.save(staging, self._models, self._optimizers)
         return staging
 
@@ -368,6 +463,8 @@ class Accelerator(accelerate.Accelerator):
         if not is_resuming and self.__runtime.is_catching_up:
             return  # it gets a later state from the others, and the folder may be gone
 
+        if is_resuming and self.use_stateful_dataloader:
+            launched.world.tell(NOT_STATEFUL)
         models, optimizers = self._models, self._optimizers
         if input_dir is not None:  # before the script's own hooks read there
             updates.finish(Path(input_dir).expanduser())
@@ -397,16 +494,9 @@ class Accelerator(accelerate.Accelerator):
             tracker.finish()
 
 
-@contextmanager
-def _as_active_loader(loader: Loader) -> Iterator[None]:
-    """Register a loader with `gradient_state` in this context; scripts ask there whether a batch is the last."""
-    state = GradientState()
-    state._add_dataloader(loader)
-    try:
-        yield
-    finally:
-        if state.initialized:  # a script may have reset it
-            state._remove_dataloader(loader)
+def _copy_to_device(batch: Any, device: torch.device) -> Any:
+    """Return a copy of a batch on a device, as context parallelism cuts it in place, and it may come again."""
+    return send_to_device(copy.deepcopy(batch), device)
 
 
 def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) -> Callable[..., Any]:
@@ -452,7 +542,7 @@ def _take_sharded_models(arguments: dict[str, Any]) -> "ShardedModels | None":
 
 
 class Scheduler(AcceleratedScheduler):
-    """A scheduler that steps once for each initial worker, as schedules are made for the batches of all workers."""
+    """A scheduler that steps as Accelerate's does with the initial workers, whichever compute the batches."""
 
     def step(self, *args: Any, **more: Any) -> None:
         """Step the scheduler, counting only complete steps: after a failure, a worker has more batches in a step."""
@@ -465,3 +555,4 @@ class Scheduler(AcceleratedScheduler):
 
 
 check_releases(ACCELERATOR_INTERNALS, [Accelerator, Scheduler], own_methods=("weigh",))
+loaders.keep_iteration_when_skipping()

@@ -2,14 +2,16 @@
 
 import re
 import shutil
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from accelerate.utils import ProjectConfiguration
+from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 
+from elaswave.base.files import move_file
 from elaswave.run.run_folder import current_run_folder
-from elaswave.state.checkpoint import updates
+from elaswave.state.checkpoint import folders, updates
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
 
@@ -24,20 +26,21 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
         if output_dir is None:
             raise ValueError("save_state needs an output_dir, or a project with automatic_checkpoint_naming")
         return Path(output_dir)
-    final = numbered_parent(project) / f"checkpoint_{project.iteration}"
-    if final.exists() and final not in _surplus(project) and not updates.is_unfinished(final):
-        raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
-    return final
+    return numbered_parent(project) / f"checkpoint_{project.iteration}"
 
 
 @contextmanager
-def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
+def writing(project: ProjectConfiguration, final: Path, *, has_hooks: bool = False) -> Iterator[Path]:
     """Yield a staging folder for Accelerate to write to, and then publish it as the checkpoint `final`.
 
     Checkpoints beyond `total_limit` are deleted only after that; Accelerate would delete them before it writes.
+    If the script `has_hooks`, other ranks may have added their files already.
     """
     is_numbered = project.automatic_checkpoint_naming
-    surplus = _surplus(project) if is_numbered else []
+    is_begun = updates.is_unfinished(final) or (has_hooks and not any(final.glob(f"{RNG_STATE_NAME}_*")))
+    surplus = _surplus(project, but_for=final if is_begun else None) if is_numbered else []
+    if is_numbered and not is_begun and final.exists() and final not in surplus:
+        raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
     project.automatic_checkpoint_naming = False
     try:
         if final.exists():
@@ -53,6 +56,25 @@ def writing(project: ProjectConfiguration, final: Path) -> Iterator[Path]:
             shutil.rmtree(older, ignore_errors=True)
 
 
+@contextmanager
+def scratch_folder(final: Path) -> Iterator[Path]:
+    """Yield an empty folder with the name of the checkpoint `final`, and delete it afterwards."""
+    with tempfile.TemporaryDirectory(prefix=".hooks-", dir=current_run_folder(), ignore_cleanup_errors=True) as parent:
+        folder = Path(parent, final.resolve().name)
+        folder.mkdir(exist_ok=True)
+        yield folder
+
+
+def add_files(source: Path, final: Path) -> None:
+    """Copy the files of a folder into a checkpoint, each as a whole. Several ranks may do so at once."""
+    for file in filter(Path.is_file, source.rglob("*")):
+        target = final / file.relative_to(source)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        unfinished = target.with_name(f".{target.name}-{folders.unique_name()}")
+        shutil.copyfile(file, unfinished)
+        move_file(unfinished, target)
+
+
 def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
     """Return the folders in which a checkpoint may be staged, the best first.
 
@@ -62,10 +84,10 @@ def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:
     return [parent for parent in parents if parent is not None]
 
 
-def _surplus(project: ProjectConfiguration) -> list[Path]:
+def _surplus(project: ProjectConfiguration, but_for: Path | None) -> list[Path]:
     """Return the oldest checkpoints that `total_limit` removes to make room for one more."""
     if project.total_limit is None:
         return []
-    paths = numbered_parent(project).glob("*")
+    paths = {*numbered_parent(project).glob("*")} - {but_for}
     by_number = sorted((int(match[1]), path) for path in paths if (match := NUMBERED.fullmatch(path.name)))
     return [path for _, path in by_number[: max(0, len(by_number) + 1 - project.total_limit)]]

@@ -139,6 +139,7 @@ class ShardedModels:
         self.sharding = sharding
         self.deepspeed = deepspeed
         self.gradient_norm: torch.Tensor | None = None
+        self._splits_batches = False
         self._wrap_policy = wrap_policy
         self._schedules = list[LRScheduler]()  # that the config has asked for
         self._gathers = dict[nn.Module, JointTask]()
@@ -151,6 +152,7 @@ class ShardedModels:
         """
         if accelerator.mixed_precision not in ("no", "bf16"):
             raise NotElastic("Accelerator.mixed_precision", accelerator.mixed_precision, *FP16_REFUSAL)
+        self._splits_batches = accelerator.split_batches
         sharding = self.sharding
         self.sharding = replace(
             sharding, bf16=accelerator.mixed_precision == "bf16" if sharding.bf16 is None else sharding.bf16
@@ -182,7 +184,7 @@ class ShardedModels:
         """
         if self.deepspeed is not None and any(isinstance(given, nn.Module) for given in objects):
             self.sharding = read_again(self.deepspeed, self.sharding)
-            fill_sizes(self.deepspeed, objects, launched.initial_workers())
+            fill_sizes(self.deepspeed, objects, launched.initial_workers(), splits_batches=self._splits_batches)
         real = {id(dummy): self._optimizer_for(dummy) for dummy in objects if isinstance(dummy, DummyOptim)}
         optimizers = [given for given in objects if isinstance(given, Optimizer)]
         if self.sharding.optimizer is not None and optimizers:
@@ -229,7 +231,8 @@ class ShardedModels:
             "warmup_num_steps": max(1, dummy.warmup_num_steps),
         }
         if dummy.total_num_steps is not None:  # scripts count the batches of all workers
-            auto["total_num_steps"] = math.ceil(dummy.total_num_steps / launched.initial_workers())
+            per_round = 1 if self._splits_batches else launched.initial_workers()
+            auto["total_num_steps"] = math.ceil(dummy.total_num_steps / per_round)
         fill_auto(self.deepspeed, auto, "scheduler.params.")
         return make_scheduler(self.sharding.scheduler, optimizer, auto)
 

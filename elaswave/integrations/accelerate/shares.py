@@ -16,18 +16,8 @@ from accelerate.utils import slice_tensors
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from elaswave.integrations.interface.launched import world
-from elaswave.integrations.interface.loops.batchwise import Share
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.state import states
-
-
-def share_of(config: Any, places_batches: bool, loader: DataLoader, rank: int, ranks: int) -> Share:
-    """Return a rank's share of an evaluation's loader, as Accelerate would divide it.
-
-    `config` is the `DataLoaderConfiguration`, and `places_batches` the `device_placement` that the script has chosen.
-    """
-    is_dispatched = isinstance(loader.dataset, IterableDataset) and config.dispatch_batches is None and places_batches
-    return DispatchedShare(loader, rank, ranks) if is_dispatched else RankShare(config, loader, rank, ranks)
 
 
 class RankShare:
@@ -37,10 +27,11 @@ class RankShare:
         self._generator = torch.Generator()
         self._rank = rank
         self._is_stream = isinstance(loader.dataset, IterableDataset)
-        self._loader: Any = prepare_data_loader(
+        self.loader: Any = prepare_data_loader(
             self._with_common_order(loader),
             num_processes=ranks,
             process_index=rank,
+            split_batches=config.split_batches,
             dispatch_batches=False,
             even_batches=config.even_batches,
         )
@@ -62,11 +53,11 @@ class RankShare:
         return seeded
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self.loader)
 
     def batches(self, epoch: int) -> Iterator[Any]:
         """Yield this rank's batches; `epoch` seeds their order, so that all ranks shuffle alike."""
-        loader = self._loader
+        loader = self.loader
         self._generator.manual_seed(epoch)
         loader.iteration = epoch
         try:
@@ -82,14 +73,17 @@ class DispatchedShare:
     ranks, as in a stream that draws its order, comes from rank 0.
     """
 
-    def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
+    def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
         self._loader = copy.copy(loader)
         vars(self._loader)["_iterator"] = None  # processes that persist know their rank
         self._rank = rank
         self._ranks = ranks
+        self._splits_batches = config.split_batches
+        self._batches_per_round = 1 if config.split_batches else ranks
+        self.loader = self._dispatcher_of(RoundQueue(()))
 
     def __len__(self) -> int:
-        rounds = len(self._loader) / self._ranks
+        rounds = len(self._loader) / self._batches_per_round
         return math.floor(rounds) if self._loader.drop_last else math.ceil(rounds)
 
     def batches(self, epoch: int) -> Iterator[Any]:
@@ -99,7 +93,7 @@ class DispatchedShare:
             dataset.set_epoch(epoch)
         stream = world.load_as_rank(self._loader, 0)
         queue = RoundQueue(self._next_round(stream))
-        dispatcher = self._dispatcher_of(queue)
+        dispatcher = self.loader = self._dispatcher_of(queue)
         parts = iter(dispatcher)
         try:
             while True:
@@ -113,8 +107,8 @@ class DispatchedShare:
             _end(dispatcher)
 
     def _next_round(self, stream: Iterator[Any]) -> list[Any]:
-        """Read one batch for each rank from the stream. If the ranks have read different ones, take rank 0's."""
-        batches = [*islice(stream, self._ranks)]
+        """Read the batches of a round from the stream. If the ranks have read different ones, take rank 0's."""
+        batches = [*islice(stream, self._batches_per_round)]
         plain = [dict(batch) if isinstance(batch, Mapping) else batch for batch in batches]
         digest = hashlib.sha256((states.as_text(plain, sys.maxsize) or "").encode()).hexdigest()
         if len({*world.gather("a stream's round", digest)}) == 1:
@@ -131,6 +125,7 @@ class DispatchedShare:
 
         calls = count()
         options: Any = {"batch_size": None, "collate_fn": lambda batch: batch, "generator": torch.Generator()}
+        options["split_batches"] = self._splits_batches
         dispatcher: Any = DataLoaderDispatcher(queue, _drop_last=self._loader.drop_last, slice_fn=own_rows, **options)
         dispatcher.state = SimpleNamespace(process_index=0, num_processes=self._ranks, device=torch.device("cpu"))
         return dispatcher

@@ -6,6 +6,7 @@ Its size and ranks are no constants here: a standby, a new main worker and a sur
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
+from types import SimpleNamespace
 from typing import Any
 
 from accelerate import Accelerator
@@ -62,7 +63,9 @@ def install(world: World, group: DefaultGroup) -> None:
     @contextmanager
     def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
         """Yield this rank's part of the inputs if a failure can't lose that part; otherwise all of them."""
-        if world.divides_work():
+        if (rank := world.rank_for_early_work()) is not None:  # a replacement of rank 0 isn't the main worker yet
+            self = SimpleNamespace(num_processes=world.size, process_index=rank, device=self.device)
+        if rank is not None or world.divides_work():
             with split(self, inputs, apply_padding) as part:
                 yield part
         else:

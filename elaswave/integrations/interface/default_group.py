@@ -17,6 +17,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.peer_objects import PeerUnpickler
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
 from elaswave.integrations.interface.world import Place, World
 from elaswave.launch.worker.import_hooks import replace_everywhere
@@ -26,6 +27,7 @@ DEFAULT_GROUP = Patch(
     name="default-group",
     replaces=(
         "torch.distributed.distributed_c10d:_World.default_pg",
+        "torch.distributed.distributed_c10d:_unpickler",
         "torch.distributed:is_initialized",
         "torch.distributed:get_rank",
         "torch.distributed:destroy_process_group",
@@ -83,6 +85,8 @@ class DefaultGroup:
         replace_everywhere(replacements)
         c10d.is_initialized = is_initialized  # torch's collectives work wherever there is a group
         c10d._World.default_pg = self._stored.getter(lambda _: self._choose())
+        unpickler = c10d._unpickler
+        c10d._unpickler = lambda file: (PeerUnpickler if self._has_framework() else unpickler)(file)  # type: ignore[assignment]
 
     def name_backend(self, device: torch.device, asked: str | None = None) -> str:
         """Let the group call itself as the backend that the framework would take, and return that name."""

@@ -10,6 +10,7 @@ import json
 import os
 import socket
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -35,7 +36,7 @@ from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL
 from elaswave.integrations.interface.role import Role
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.single_gpu import hide_other_gpus
-from elaswave.integrations.interface.world import ImitatedRank, World
+from elaswave.integrations.interface.world import World
 from elaswave.job import Job
 from elaswave.job import join as join_job
 from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
@@ -70,10 +71,6 @@ LAUNCHER_VARIABLES = (
 VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; Accelerate is kept from reading them
 NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
-WHILE_LOADING = (
-    "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
-    "call it where the batch is computed",
-)
 
 _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
@@ -216,20 +213,17 @@ def fall_back_or_warn(difference: ConfigError, *, is_resumed: bool) -> None:
     world.tell(str(difference))
 
 
+def report_difference(difference: ConfigError) -> None:
+    """Call `fall_back_or_warn` where no adapter knows whether the run has resumed."""
+    fall_back_or_warn(difference, is_resumed=this_worker.has_earlier_work)
+
+
 def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[None]:
     """Return the context in which a data set and a collator see the rank that gets the batch with this number.
 
     `group_size` ranks get the same batch, which is loaded as the first of them.
     """
-    return world.as_rank(ImitatedRank(number * group_size % world.job_size, _gather_while_loading))
-
-
-def _gather_while_loading(name: str, value: Any) -> list[Any]:
-    """Let a script fall back that calls a collective while it loads a batch, or else warn, and repeat its value."""
-    if name != "barrier":
-        difference = NotElastic("a collective", name, *WHILE_LOADING)
-        fall_back_or_warn(difference, is_resumed=this_worker.has_earlier_work)
-    return [value] * world.job_size
+    return world.loading_as(number * group_size % world.job_size)
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:
@@ -251,7 +245,7 @@ def _has_framework() -> bool:
 
 
 role = Role(starts_as_main)
-world = World(role)
+world = World(role, report_difference)
 default_group = DefaultGroup(world, has_framework=_has_framework)
 
 
@@ -265,7 +259,7 @@ def hold_job(job: Job | None, seed: int | None) -> Job:
         job = join(seed)
         _held_job = job
         job.__enter__()
-        leave_at_exit(_release_held_job)
+        leave_at_exit(_end_script)
     return job
 
 
@@ -278,6 +272,22 @@ def release_job(job: Job) -> None:
     """End the training of a job that `hold_job` has opened. A job that has trained nothing stays for the next."""
     if job is _held_job and (job._has_begun or not has_launcher()):
         _release_held_job()
+
+
+def _end_script() -> None:
+    """End the held job at the script's end, and see whether the last rank has finished what was left to it."""
+    _release_held_job()
+    if (stay := current_stay()) is not None and getattr(sys, "last_value", None) is None:
+        world.last_task.review_at_exit(stay)
+
+
+def claim_last_task() -> bool:
+    """Return whether this worker is to do what the last rank does; see `World.claim_last_task`."""
+    was_open = world.last_task.is_open
+    is_last = world.claim_last_task()
+    if world.last_task.is_open and not was_open:
+        leave_at_exit(_end_script)
+    return is_last
 
 
 def _release_held_job() -> None:
@@ -337,6 +347,30 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     yield False
 
 
+_loading = threading.local()
+
+
+@contextmanager
+def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
+    """Let the processes that load data run a block one after the other, each as the main worker.
+
+    They come to it unequally often, and any of them may be the first to need what the main one would have prepared.
+    """
+    run = current_run_folder()
+    if run is None or getattr(_loading, "has_lock", False):
+        yield
+        return
+    path = run / PREPARED_FOLDER / ("loading" if everywhere else f"loading-{socket.gethostname()}")
+    path.parent.mkdir(exist_ok=True)
+    why_late = f"another process still loads data in main_process_first after {PATIENCE_S:g} s"
+    with locked(path, Deadline(PATIENCE_S), why_late), role.working_alone(as_main=True):
+        _loading.has_lock = True
+        try:
+            yield
+        finally:
+            _loading.has_lock = False
+
+
 def _let_main_go_first(lock_path: Path, run: Path) -> None:
     """Wait a limited time until the main worker has created the lock file.
 
@@ -391,7 +425,9 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
 
     This replaces `PartialState.main_process_first` and `TrainingArguments.main_process_first`.
     """
-    if world.has_real_ranks:
+    if world.is_loading:
+        turn = _one_loader_at_a_time(everywhere=not local)
+    elif world.has_real_ranks:
         turn = world.going_first(world.rank % (world.node_size if local else world.size) == 0)
     else:
         turn = prepare_once(everywhere=not local)
@@ -416,7 +452,7 @@ ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
     ("is_main_process",),
-    is_last_process=property(lambda _: world.claim_last_task()),
+    is_last_process=property(lambda _: claim_last_task()),
     is_local_main_process=property(lambda _: world.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),

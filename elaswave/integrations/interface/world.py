@@ -21,18 +21,19 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed import ReduceOp
 from torch.utils._pytree import tree_map
+from torch.utils.data import get_worker_info
 
 from elaswave.base import lightning_names
 from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import exchange, model_parallel
+from elaswave.integrations.interface import exchange, last_task, model_parallel
 from elaswave.integrations.interface.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
-from elaswave.launch.worker.exit_report import is_worker
+from elaswave.launch.worker.exit_report import is_worker, this_worker
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
 from elaswave.script.loop.loop import Loop
@@ -65,6 +66,10 @@ NEEDS_REAL_RANKS = (
     "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
     "use the default group",
 )
+WHILE_LOADING = (
+    "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
+    "call it where the batch is computed",
+)
 UNEVEN_SUBGROUPS = ("leaves out ranks that have no group of their own", "divide all ranks, as dist.new_subgroups does")
 
 
@@ -76,6 +81,7 @@ class ImitatedRank(NamedTuple):
 
     rank: int
     gather: Callable[[str, Any], list[Any]]
+    is_loading: bool = False
 
 
 class Place(Enum):
@@ -89,13 +95,19 @@ class Place(Enum):
 class World:
     """The world size, rank and collectives that a script sees.
 
+    `on_difference` gets the reason why a result isn't torchrun's, and raises or tells it.
+
     Attributes:
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
         has_shares: whether the ranks have divided an evaluation since the last batch of a training.
         has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
+        num_barriers: a count that grows with every barrier.
     """
 
-    def __init__(self, role: Role) -> None:
+    def __init__(self, role: Role, on_difference: Callable[[NotElastic], None]) -> None:
+        self._on_difference = on_difference
+        self.last_task = last_task.LastTask()
+        self.num_barriers = 0
         self._role = role
         self.resumed_size = 0
         self.has_shares = False
@@ -184,8 +196,46 @@ class World:
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
-        reader = ImitatedRank(rank, lambda _, value: [value] * self.job_size)
-        return _loaded_within(partial(self.as_rank, reader), stream)
+        return _loaded_within(partial(self.loading_as, rank), stream)
+
+    def loading_as(self, rank: int) -> AbstractContextManager[None]:
+        """Return the context in which a data set and a collator see this rank."""
+        return self.as_rank(ImitatedRank(rank, self._gather_while_loading, is_loading=True))
+
+    def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
+        if name != "barrier":
+            self._on_difference(NotElastic("a collective", name, *WHILE_LOADING))
+        return [value] * self.job_size
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether this process loads data, which it does without the other workers."""
+        if self._imitated is not None:
+            return self._imitated.is_loading
+        loop = self._loop
+        is_before_batch = loop is not None and loop.status.is_computing and loop.status.open_batch is None
+        return is_before_batch or get_worker_info() is not None
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether this process runs lines whose results don't count, as a standby and a replay do."""
+        loop = self._loop
+        return self._role.is_sandboxed or (loop is not None and loop.is_catching_up and not loop.replay.is_for_real)
+
+    def rank_for_early_work(self) -> int | None:
+        """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
+
+        A replacement does that part again, so a standby waits here for its rank.
+        """
+        has_all = arrival.has_one_node() and arrival.launched_workers() == self.job_size
+        is_before = self.can_meet_outside and self.stay is None and arrival.first_folder() is not None
+        if not (this_worker.is_unedited and is_before and has_all):
+            return None
+        if arrival.is_spare():
+            exchange.wait_for_rank(self._role.job)
+        self.begin_batch()
+        self._before.begin_share()
+        return 0 if successor.is_successor() else exchange.launched_rank()
 
     def divides_work(self) -> bool:
         """Return whether each rank is to do its own part of what follows.
@@ -236,6 +286,8 @@ class World:
         self._knows_rank = False
         if (loop := self._loop) is not None:
             loop.collectives.begin_work()
+            if self.last_task.is_open and loop.status.is_computing:
+                self.last_task.review(loop.member.client.newest_view, tells=loop.workers.is_first)
         if self._subgroups and self.has_script_loop and loop is not None and loop.engine.computes_alone:
             self.check_subgroups()
 
@@ -418,7 +470,20 @@ class World:
         place = self.place
         if place is Place.ALONE or (place is Place.OUTSIDE and self._num_ranks_present != self.job_size):
             return self._role.claim_main_task()
-        return self.claim_rank() == self.job_size - 1
+        is_last = self.claim_rank() == self.job_size - 1
+        if not self._is_with_others:
+            return is_last
+        loop = self._loop
+        call = _describe_call("is_last_process", calling_frame())
+        if loop is None and (stay := self.stay) is not None and stay.has_state:
+            last_id = last_task.last_worker(stay.worker_ids, stay.successors[0])
+            if last_task.has_failed(last_id, stay.client.newest_view):
+                return self._role.claim_main_task()
+            self.last_task.note(last_id, call)
+            return last_id == stay.client.worker_id
+        if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
+            self.last_task.note(last_task.last_worker(loop.workers.ids, loop.status.main_id), call)
+        return is_last
 
     @property
     def _num_ranks_present(self) -> int:
@@ -494,6 +559,7 @@ class World:
         batches.
         """
         loop = self._loop
+        self.num_barriers += not self._skips_barriers
         caller = successor.find_caller(1, _is_of_group)
         if caller is None or _is_framework(caller) or self._skips_barriers or main_tasks.is_alone:
             self.framework_barrier()
@@ -552,7 +618,7 @@ class World:
         """Whether this is a training's batch, and every rank has a worker that comes to the same place."""
         loop = self._loop
         is_real = loop is not None and loop.ranks.are_several and not loop.script.will_put_back
-        return is_real and self.place is Place.BATCH and not main_tasks.is_alone
+        return is_real and self.place is Place.BATCH and not (main_tasks.is_alone or self.is_loading)
 
     @property
     def has_real_ranks(self) -> bool:

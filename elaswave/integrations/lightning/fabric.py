@@ -2,7 +2,7 @@
 
 import copy
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 from weakref import WeakSet
 
@@ -16,10 +16,17 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.lightning.package import Fabric, _set_sampler_epoch, _update_fabric_loader, of_fabric
+from elaswave.integrations.lightning.package import (
+    Fabric,
+    MisconfigurationException,
+    _set_sampler_epoch,
+    _update_fabric_loader,
+    of_fabric,
+)
 from elaswave.integrations.lightning.trainer import device_of, seed_of_lightning
 from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction
 from elaswave.job import Job
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 FABRIC_SCHEDULER = Patch(
     name="fabric-scheduler",
@@ -32,27 +39,46 @@ FABRIC_SCHEDULER = Patch(
 POSITION_KEY = "elaswave"  # position of the training in a checkpoint
 
 
+class PreparedLoader:
+    """The attributes of the loader that Fabric has made for a rank, with the job's iteration. Fabric wraps this."""
+
+    def __init__(self, of_rank: DataLoader, loops: Loader) -> None:
+        vars(self).update(vars(of_rank))  # Fabric's wrapper copies them from there
+        self.__loops = loops
+
+    def __getattr__(self, name: str) -> Any:
+        if not vars(self) or name == "__setstate__":
+            raise AttributeError(name)
+        return getattr(self.__loops.loader, name)
+
+    def __len__(self) -> int:
+        return len(self.__loops)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.__loops.iterate()
+
+
 class RankShare:
     """A rank's part of an evaluation, from Fabric's own sampler."""
 
     def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
-        self._loader = loader
+        self.loader: Any = loader
         self._rank = rank
         if isinstance(loader.dataset, IterableDataset):  # it may divide itself, also in processes that persist
-            self._loader = copy.copy(loader)
-            vars(self._loader)["_iterator"] = None
+            self.loader = copy.copy(loader)
+            vars(self.loader)["_iterator"] = None
         elif ranks > 1:
-            self._loader = _update_fabric_loader(
+            self.loader = _update_fabric_loader(
                 loader, Fabric._get_distributed_sampler(loader, num_replicas=ranks, rank=rank)
             )
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return len(self.loader)
 
     def batches(self, epoch: int) -> Iterator[Any]:
-        _set_sampler_epoch(self._loader, epoch)
-        is_stream = isinstance(self._loader.dataset, IterableDataset)
-        return world.load_as_rank(self._loader, self._rank) if is_stream else iter(self._loader)
+        _set_sampler_epoch(self.loader, epoch)
+        is_stream = isinstance(self.loader.dataset, IterableDataset)
+        return world.load_as_rank(self.loader, self._rank) if is_stream else iter(self.loader)
 
 
 class WithoutSynchronization:
@@ -84,14 +110,15 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         self.__training.was_step_skipped = lambda: self.__was_optimizer_called
         self.__training.sets_epoch = lambda loader, workers: False
         self.__training.dealt_out = data_parallel.dealt_by_samples
-        self.__training.share_of = self.__share_of
         self.__asks_for_sampler = False
-        self.__divided = WeakSet[DataLoader]()
+        self.__samplers = WeakSet[Any]()  # that Fabric has made for this rank
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
 
     def __update_role(self) -> None:
         rank_zero_only.rank = 0 if role.is_main() else world.rank or 1
+        for sampler in self.__samplers:
+            sampler.rank = world.rank % sampler.num_replicas
 
     def _set_world_ranks(self) -> None:
         """Name the backend, now that the device is known. The ranks are those of `world`."""
@@ -158,22 +185,28 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> Any:
-        """Return None, so that Fabric adds no sampler, and mark the next loader as one to be divided by rank.
+        """Return None, so that `process_dataloader` gets the script's own loader, and mark that one to be divided.
 
         Fabric reads this unless the script has said that a loader is not to be divided.
         """
         self.__asks_for_sampler = True
 
-    def __share_of(self, loader: DataLoader, rank: int, ranks: int) -> "RankShare":
-        """Return a rank's part of an evaluation: all of a loader for which Fabric would add no distributed sampler."""
-        is_divided = loader in self.__divided and not isinstance(loader.sampler, DistributedSampler)
-        return RankShare(loader, rank, ranks if is_divided else 1)
-
     def process_dataloader(self, dataloader: DataLoader) -> Any:
-        if self.__asks_for_sampler:
-            self.__divided.add(dataloader)
+        """Return the loader with Fabric's sampler for this rank, whose loops get their batches from the job."""
+        is_divided = self.__asks_for_sampler and not isinstance(dataloader.sampler, DistributedSampler)
         self.__asks_for_sampler = False
-        return Loader(self.__training, dataloader, self.__on_batch)
+        ranks = self.__training.data_ranks if is_divided else 1
+        loops = Loader(
+            self.__training, dataloader, self.__on_batch, lambda whole, rank, _: RankShare(whole, rank, ranks)
+        )
+        of_rank = dataloader
+        if ranks > 1 and not loops.is_stream:
+            # The job also trains with loaders that Fabric can't divide, such as those of an endless sampler.
+            with suppress(TypeError, MisconfigurationException), restoring(GLOBAL_GENERATORS):
+                sampler = Fabric._get_distributed_sampler(dataloader, num_replicas=ranks, rank=loops.data_rank)
+                of_rank = _update_fabric_loader(dataloader, sampler)
+                self.__samplers.add(sampler)
+        return PreparedLoader(of_rank, loops)
 
     def __on_batch(self, batch: Any) -> Any:
         self.__update_role()

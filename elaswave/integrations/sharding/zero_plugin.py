@@ -46,10 +46,11 @@ def fill_auto(plugin: Any, values: Mapping[str, Any], prefix: str = "") -> None:
         plugin.fill_match(prefix + key, must_match=False, **{prefix + key: value})
 
 
-def fill_sizes(plugin: Any, objects: Sequence[Any], workers: int) -> None:
+def fill_sizes(plugin: Any, objects: Sequence[Any], workers: int, *, splits_batches: bool) -> None:
     """Fill in the "auto" values that Accelerate derives from the models and loaders that `prepare` is given."""
     values: dict[str, Any] = {"gradient_clipping": DEFAULT_CLIP_NORM}
     if sizes := [size for given in objects if isinstance(size := getattr(given, "batch_size", None), int)]:
+        sizes = [size // workers for size in sizes] if splits_batches else sizes
         fill_auto(plugin, {"train_micro_batch_size_per_gpu": min(sizes) if plugin.is_train_batch_min else max(sizes)})
     if isinstance(size := plugin.get_value("train_micro_batch_size_per_gpu"), int):
         values["train_batch_size"] = size * plugin.get_value("gradient_accumulation_steps") * workers

@@ -96,6 +96,8 @@ def _note_rank_is_read() -> None:
 def _is_of_script(frame: FrameType) -> bool:
     """Return whether a frame runs the script's own code, which includes a package that was started with `-m`."""
     frame = behind_relays(frame, lambda relay: relay.f_code.co_qualname in LOOKUPS)
+    if frame.f_code.co_qualname == "get_node_local_rank":  # torch's, by which no framework looks for a launcher
+        return True
     module = frame.f_globals.get("__name__", "")
     package = module.partition(".")[0]
     started_package = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]

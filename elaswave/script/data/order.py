@@ -170,12 +170,13 @@ class SamplerReader:
         self._loader = loader
         self._seed = seed
         self.epoch = epoch
-        given = loader.sampler, loader.batch_sampler
+        of_script = getattr(loader.batch_sampler, "whole_batches", loader.batch_sampler)  # an adapter may split these
+        given = loader.sampler, of_script
         inner = [getattr(sampler, "sampler", None) for sampler in given]  # a batch sampler may contain a sampler
         samplers = [sampler for sampler in (*given, *inner) if sampler is not None]
         attributes = [*generators_of([loader, *samplers])]
         others = OwnGenerators()
-        others.find({"sampler": loader.batch_sampler}, attributes)
+        others.find({"sampler": of_script}, attributes)
         self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
         seed_all(seed, DATA, epoch, script_generators=attributes)
         with others.seeded(seed, DATA, epoch), _without_ranks():

@@ -29,7 +29,8 @@ VALIDATIONS = 9  # the one in which each rank of Lightning runs its own validati
 BARRIERS = 10  # the one in which a framework's barrier waits wherever the script calls it outside of batches
 STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
-NEWEST = PROCESS_GROUP
+OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
+NEWEST = OWN_LOADERS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -71,6 +72,7 @@ class Corrections:
         changes: texts for the user on what this loop does differently since the revision `DATA`.
         world_changes: such texts for the revision `WORLD`.
         rank_changes: such texts for the revision `RANKS`.
+        loader_changes: such texts for the revision `OWN_LOADERS`.
         workers: the world size that the script sees since the revision `WORLD`.
         evaluates: the framework evaluates during this loop.
         divides_more: the framework evaluates a stream or a sharded model, whose ranks have had shares since
@@ -89,6 +91,7 @@ class Corrections:
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
     rank_changes: Sequence[str] = ()
+    loader_changes: Sequence[str] = ()
     workers: int = 1
     evaluates: bool = False
     divides_more: bool = False
@@ -120,6 +123,8 @@ class Corrections:
             changes.append(VALIDATES_BY_RANKS)
         if revision < RANKS:
             changes += self.rank_changes
+        if revision < OWN_LOADERS:
+            changes += self.loader_changes
         if revision < PARALLEL_MODE and self.has_told_mode:
             changes.append(TELLS_MODE)
         if revision < PROCESS_GROUP and self.streams_of_ranks:

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from elaswave.script.loop.corrections import BARRIERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
+from elaswave.script.loop.corrections import BARRIERS, OWN_LOADERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
 
 
 class Trait(Enum):
@@ -28,6 +28,7 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("Accelerate's gradients between accumulated batches, and its save hooks", OWN_LOADERS, Trait.SCRIPT_LOOP),
     Fault("reductions in place or with gradients", PROCESS_GROUP, Trait.FRAMEWORK),
     Fault("the rank in a collator or compute_metrics, and is_last_process", PROCESS_GROUP, Trait.FRAMEWORK),
     Fault("gathered gradients in an epoch's last round", PROCESS_GROUP, Trait.FRAMEWORK),

@@ -9,7 +9,7 @@ from torch import nn
 class RankGradients:
     """The float sum of one rank's gradients over its batches in a step.
 
-    Between two backward passes it is set aside, where no `zero_grad` of the script finds it.
+    Between two backward passes it is set aside, where no `zero_grad` of the script finds it unless it is shown.
 
     Attributes:
         weight: the weight of the rank's first batch that has one; the sum is in units of it.
@@ -20,6 +20,8 @@ class RankGradients:
         self._sums: dict[int, torch.Tensor] = {}  # by index of the parameter
         self.has_begun = False
         self.weight = 0.0
+        self._is_set_aside = False
+        self._versions: dict[int, int] | None = None  # while the script has the gradients
 
     def factor_for(self, weight: float) -> float:
         """Return the factor for the loss of a batch with this weight, which is relative to the rank's first weight."""
@@ -30,11 +32,32 @@ class RankGradients:
         """Move the gradients out of `.grad`, until `put_back`."""
         self.has_begun = True
         self.remember()
+        self._is_set_aside = True
         for parameter in self._parameters:
             parameter.grad = None
 
+    def show(self) -> None:
+        """Give the script the gradients in `.grad`, if their rank has a further batch, until `take_back`."""
+        if self._is_set_aside:
+            self._versions = {index: gradient._version for index, gradient in self._sums.items()}
+            for index, gradient in self._sums.items():
+                self._parameters[index].grad = gradient
+
+    def take_back(self) -> bool | None:
+        """Set aside what the script has left of the gradients, and return whether it has changed them.
+
+        Returns None if they weren't shown.
+        """
+        shown, versions = self._sums, self._versions
+        if versions is None:
+            return None
+        self._versions = None
+        self.set_aside()
+        return versions != {index: left._version for index, left in self._sums.items() if left is shown.get(index)}
+
     def remember(self) -> None:
         """Hold on to the present gradients, and leave them in `.grad`."""
+        self._is_set_aside = False
         self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
 
     def put_back(self, but_for: Collection[int] = ()) -> None:

@@ -80,6 +80,7 @@ class Step(SharedBatches):
         self.has_finite_gradients = True
         self._has_handed_out = False
         self._rank_gradients = RankGradients(())
+        self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
         self._count_of: Callable[[Any], Any] | None = None
@@ -492,7 +493,8 @@ class Step(SharedBatches):
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self.batches))
         is_audited = loop.rechecks.audits_sums(rechecks)
-        sum_digests = self._reduce_gradients(sums, reports, of_batches.weight or 1.0, is_audited=is_audited)
+        divisor = (of_batches.weight or 1.0) / self._summed_rounds
+        sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
         if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
             return False
         used_rows = self._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])

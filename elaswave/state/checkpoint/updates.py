@@ -40,7 +40,10 @@ def creating(folder: Path, staging_parents: Sequence[Path]) -> Iterator[Path]:
     try:
         (staging / folder.name).mkdir(parents=True)
         yield staging / folder.name
-        (staging / folder.name).replace(folder)
+        try:
+            (staging / folder.name).replace(folder)
+        except OSError:  # another rank has put its files there meanwhile
+            publish(staging / folder.name, folder)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

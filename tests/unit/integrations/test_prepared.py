@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from support.lazy import Lazy
 
+from elaswave.base.clock import Deadline
+from elaswave.base.file_lock import locked
 from elaswave.errors import DeadlineExceeded
 from elaswave.integrations.interface import launched
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -65,3 +67,20 @@ def test_the_frameworks_let_one_process_go_first_in_the_same_way(tmp_path: Path)
             )
             assert not place.stat().st_size  # others wait
         assert place.stat().st_size
+
+
+def test_a_data_set_holds_one_lock_however_often_it_goes_first(tmp_path: Path):
+    for _ in range(2):
+        with launched.loading_as_rank(1), launched.main_process_first(None), launched.main_process_first(None):
+            (path,) = (tmp_path / launched.PREPARED_FOLDER).iterdir()
+            with pytest.raises(DeadlineExceeded), locked(path, Deadline(0), "held"):
+                pass
+
+
+def test_a_collective_in_a_stream_is_named(monkeypatch: pytest.MonkeyPatch):
+    named = []
+    monkeypatch.setattr(launched, "fall_back_or_warn", lambda error, **_: named.append(str(error)))
+    monkeypatch.setattr(launched.world, "resumed_size", 2)
+    stream = (launched.world.gather("gather", number) for number in range(1))
+    assert [*launched.world.load_as_rank(stream, 1)] == [[0, 0]]
+    assert "while a batch is loaded" in named[0]

@@ -8,6 +8,8 @@ from elaswave.script.loop.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "between accumulated batches": "between accumulated batches",
+    "a save hook": "save hooks",
     "ignores the result": "reductions in place",
     "a term of its loss": "with gradients",
     "in a collator": "collator",

@@ -6,7 +6,7 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import CodeType
@@ -42,11 +42,12 @@ if TYPE_CHECKING:
     from elaswave.integrations.interface.loops.prepared_loader import Loader
 
 Epoch = Generator[Any, None, None]
-ShareOf = Callable[[DataLoader, int, int], "Share | None"]
+ShareOf = Callable[[DataLoader, int, int], "Share"]
 
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 POSITION_FORMAT = 1
 OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
+DIVIDES_LOSS = "each loss is divided by the accumulation before its backward pass, so the last digits may differ"
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step",
@@ -71,6 +72,10 @@ BRANCHES_BY_COUNTER = (
     ),
     "Count with enumerate, or call it in one place, within no_sync or a nullcontext",
 )
+EDITS_BY_COUNTER = (
+    "a worker with the batches of several ranks may have advanced a counter of the script that decides this",
+    "Change gradients after every batch, or only if accelerator.sync_gradients",
+)
 ADVANCED_IN_BODY = (
     "advances in the body of the training loop, and so once more for each batch that an elastic job repeats",
     "Compute the value from a count of the steps, or load both data sets with one loader over torch's StackDataset",
@@ -78,7 +83,9 @@ ADVANCED_IN_BODY = (
 
 
 class Share(Protocol):
-    """A rank's part of an evaluation, as its framework deals it out."""
+    """A rank's part of an evaluation, as its framework deals it out with its `loader`."""
+
+    loader: Any
 
     def __len__(self) -> int: ...
 
@@ -114,11 +121,11 @@ class BatchwiseTraining:
         is_training: whether the script is in a training loop.
         is_step_complete: whether the last backward pass has completed a step, so that optimizers may use the gradients.
         held: objects of the framework that count as variables of the rank from the next loop on.
-        around_loop: returns the context in which a loop over a prepared loader runs.
+        shows_rank_gradients: whether `.grad` has a rank's own sum between its batches of a step.
+        splits_batches: whether a round is one batch of the script's loader, for any number of ranks.
         sets_epoch: given a loader and the world size, returns whether the framework calls its data set's `set_epoch`.
         dealt_out: given a loader and the world size, returns a loader with the batches of all ranks in turn; None if
             these are the loader's own batches.
-        share_of: given a loader, a rank and the world size, returns the framework's loader of that rank, if it has one.
         streams_of_ranks: given a loader and the world size, returns each rank's own stream, if they have such.
         present_round: the index that the present batch has in its rank's epoch.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
@@ -150,15 +157,16 @@ class BatchwiseTraining:
         self.held = list[Any]()
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
-        self.around_loop: Callable[[Loader], AbstractContextManager[Any]] = nullcontext
+        self.shows_rank_gradients = False
+        self.splits_batches = False
         self.sets_epoch: Callable[[DataLoader, int], bool] = data_parallel.accelerate_sets_epoch
-        self.share_of: ShareOf = lambda loader, rank, ranks: None
         self.dealt_out: Callable[[DataLoader, int], DataLoader | None] = lambda loader, workers: None
         self.streams_of_ranks: Callable[[DataLoader, int], list[Any]] = lambda loader, ranks: []
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
         self._is_behind_batches = False  # of a step, whose gradients the script has now
         self._place_of_backward = list[Any]()  # of the step's first one
+        self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
         self._has_entered = False
         self._has_trained = False
@@ -208,13 +216,10 @@ class BatchwiseTraining:
 
     @property
     def loss_factor(self) -> float:
-        """The factor for the present batch's loss, which is below 1 in an epoch's shorter last step.
-
-        It is 1 if the script weighs its batches, as it has then asked for their mean.
-        """
-        if self._step is None or self._is_weighed or not self._divides_loss:
+        """The factor for the present batch's loss. A script that weighs its batches has asked for their mean."""
+        if self._step is None or not self._divides_loss:
             return 1.0
-        return data_parallel.share_of_full_step(len(self._step.batches), self.data_ranks, self.accumulate)
+        return 1 / (self._step._summed_rounds if self._is_weighed else self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
         """Enter the job with an empty loop, if a sharded model is evaluated before its training.
@@ -323,7 +328,8 @@ class BatchwiseTraining:
         start |= _marks_of(saved)
         if saved is not None:
             start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
-            if resumes_within_epoch and "place" in saved:
+            has_other_parts = self.splits_batches and saved.get("counted", [workers])[0] != workers
+            if resumes_within_epoch and "place" in saved and not has_other_parts:
                 if saved["counted"] != [workers, self.accumulate]:
                     self._check_skipped(saved["place"][1], skipped)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
@@ -349,6 +355,7 @@ class BatchwiseTraining:
             divides_more=bool(launched.unedited_script)
             and any(other.is_stream or not loop.engine.computes_alone for other in others),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
+            loader_changes=[DIVIDES_LOSS] if self._divides_loss and self.accumulate > 1 else (),
             reordered=None if dealt is None else lambda _: dealt,
             streams_of_ranks=self.streams_of_ranks(loader, workers),
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
@@ -428,6 +435,9 @@ class BatchwiseTraining:
         The script's `backward` call fetches each next batch, as it must learn whether the step is complete.
         """
         loop = loop_of(self.job)
+        if self._divides_loss:
+            step._summed_rounds = data_parallel.rounds_in(len(step.batches), self.data_ranks)
+        self._edits = {}
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
         self._is_skipped = False
@@ -567,6 +577,8 @@ class BatchwiseTraining:
             self._is_behind_batches = True
             loop.carried_gradients.add()
             loop.ranks.step_copies.after_backward()
+        elif self.shows_rank_gradients:
+            self._step._rank_gradients.show()
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
@@ -575,6 +587,7 @@ class BatchwiseTraining:
         """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
         if self._step is not None and self._awaits_backward:
             self._check_branch()
+            self._take_back_gradients(self._step)
             loop_of(self.job).carried_gradients.hide()
             factor *= self._step._before_backward()
         loop = loop_of(self.job) if self.is_training else None
@@ -582,6 +595,12 @@ class BatchwiseTraining:
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)
+
+    def _take_back_gradients(self, step: Step) -> None:
+        """Take a rank's sum from the script; raise NotElastic if it changes only those of some imitated ranks."""
+        is_edited = step._rank_gradients.take_back()
+        if is_edited is not None and self._edits.setdefault(self.present_round, is_edited) != is_edited:
+            raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
 
     def _check_branch(self) -> None:
         """Raise NotElastic if the batches of one step call `backward` from different places in the script.

@@ -1,8 +1,8 @@
-"""The loader that a script of Accelerate or Fabric iterates over, to train or to evaluate."""
+"""The iteration of a loader that Accelerate or Fabric has prepared, to train or to evaluate."""
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from itertools import islice
 from typing import Any
 
@@ -15,7 +15,7 @@ from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops import shares
-from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, Share
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, Share, ShareOf
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.interface.loops.shares import Stage
 from elaswave.integrations.interface.world import calling_frame
@@ -45,13 +45,18 @@ def _place_that_uses_length() -> str:
 
 
 class Loader:
-    """A prepared loader, which yields this worker's batches of every step.
+    """The loops over a prepared loader, which yield this worker's batches of every step.
 
-    In an evaluation it yields the share of this worker's rank, or all batches.
+    In an evaluation they yield the share of this worker's rank, or all batches.
 
     Args:
+        loader: a loader with the batches of all ranks.
+        share_of: given that loader, a rank and the world size, returns the rank's part of an evaluation.
         skipped: how many batches to leave out at the start of an epoch, counted as in `len`.
         number: the number of the prepared loader whose batches this one skips; see `LoaderEpochs`. None for a new one.
+
+    Attributes:
+        share: the rank's part that the present or last loop has evaluated, if it has.
     """
 
     def __init__(
@@ -59,13 +64,17 @@ class Loader:
         training: BatchwiseTraining,
         loader: DataLoader,
         to_device: Callable[[Any], Any],
+        share_of: ShareOf,
         skipped: int = 0,
         number: int | None = None,
     ) -> None:
-        vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
         self.loader = loader
         self._training = training
         self._to_device = to_device
+        self._make_share = share_of
+        self.share: Share | None = None
+        self._is_in_loop = False
+        self._had_last_batch = False
         self._skipped = skipped
         self._number = training.loader_epochs.add_loader() if number is None else number
         self._evaluates = False  # in its last loop
@@ -75,11 +84,6 @@ class Loader:
         self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
         training.loaders.add(self)
         training.unused_loaders.add(self)
-
-    def __getattr__(self, name: str) -> Any:
-        if name in ("loader", "__setstate__"):
-            raise AttributeError(name)
-        return getattr(self.loader, name)
 
     def __len__(self) -> int:
         """Return how many batches a loop gets. That is exact once the script has shown what the loader is for."""
@@ -129,21 +133,28 @@ class Loader:
     def _share_of(self, rank: int) -> Share:
         """Return the part of this loader's batches that the framework gives to a rank; the last result is cached."""
         if self._share is None or self._share[0] != rank:
-            share = self._training.share_of(self.loader, rank // self._training.group_size, self._training.data_ranks)
-            assert share is not None
+            share = self._make_share(self.loader, rank // self._training.group_size, self._training.data_ranks)
             self._share = rank, share
         return self._share[1]
 
     @property
-    def remainder(self) -> int:
-        """The number of samples in the last round that are no repetitions; 0 if all count. Accelerate reads it."""
-        if self._evaluates or not self._has_real_ranks or self.loader.drop_last or not self.loader.batch_size:
-            return 0
-        return 0 if self.is_stream else len(self.loader.sampler) % self.total_batch_size  # type: ignore[arg-type]
+    def data_rank(self) -> int:
+        """The place of this worker's present rank among those that get different batches."""
+        return world.rank // self._training.group_size % self._training.data_ranks
 
     @property
-    def end_of_dataloader(self) -> bool:
-        """Whether the loop has its last batch. Accelerate reads it."""
+    def samples_in_filled_round(self) -> int:
+        """The number of samples that count in a training's last round, if real ranks fill that; otherwise 0."""
+        loader: Any = self.loader
+        if self._evaluates or not self._has_real_ranks or loader.drop_last or not loader.batch_size:
+            return 0
+        return 0 if self.is_stream else len(loader.sampler) % (loader.batch_size * self._training.data_ranks)
+
+    @property
+    def has_last_batch(self) -> bool:
+        """Whether the present or last loop has come to its last batch, unless it evaluates a `share`."""
+        if not self._is_in_loop:
+            return self._had_last_batch
         if self._outputs is None:
             return self._training.is_in_last_round
         with world.alone():
@@ -195,27 +206,29 @@ class Loader:
                     f"with len(loader) already; give it {size} to resume"
                 )
                 raise ConfigError("DataLoader.batch_size", batch_size_of(view.loader), why)
-            vars(view).update(loader=loader, batch_size=loader.batch_size)
+            view.loader = loader
         for other in () if self._evaluates else unused:
             other.check_early_lengths(evaluates=True)
 
     @property
-    def total_batch_size(self) -> int:
-        """The number of samples that all workers compute at a time."""
-        return (self.loader.batch_size or 1) * self._training.data_ranks
+    def epoch(self) -> int:
+        """The epoch that the data set gets when the next loop begins; see `LoaderEpochs`."""
+        return self._training.loader_epochs.epoch_of(self._number)
 
-    def set_epoch(self, epoch: int) -> None:
-        """Set the epoch that the data set gets when the next loop begins. Samplers always get the job's epoch."""
+    @epoch.setter
+    def epoch(self, epoch: int) -> None:
         self._training.loader_epochs.set_epoch(self._number, epoch)
 
     def skipping(self, batches: int) -> "Loader":
         """Return the same loader without its first batches, counted as in `len`."""
-        return Loader(self._training, self.loader, self._to_device, batches, self._number)
+        return Loader(
+            self._training, self.loader, self._to_device, self._make_share, self._skipped + batches, self._number
+        )
 
-    def __iter__(self) -> Iterator[Any]:
+    def iterate(self, around: Callable[[], AbstractContextManager[Any]] = nullcontext) -> Iterator[Any]:
         """Yield the batches of a training loop if gradients are on and a model is in training mode; else evaluate.
 
-        `next(iter(loader))` only looks at a batch, and begins no step.
+        `next(iter(loader))` only looks at a batch, and begins no step. A loop runs in the context of `around`.
         """
         training = self._training
         is_for_training = torch.is_grad_enabled() and any(module.training for module in training.modules)
@@ -228,17 +241,27 @@ class Loader:
         if self in training.unused_loaders:
             self._begin_first_loop()
         self._has_trained |= not self._evaluates
+        self.share = None
+        self._is_in_loop = True
+        self._had_last_batch = False
         try:
-            with training.around_loop(self):
+            with around():
                 if self._evaluates and (stage := self._stage) is not None:
                     yield from self._batches_of_rank(stage)
                 elif self._evaluates:
                     yield from self._all_batches()
                 else:
-                    yield from training.batches(self.loader, self._number, self._skipped, self._to_device)
+                    yield from training.batches(self.loader, self._number, self._skipped, self._hand_out)
+            self._had_last_batch = True
             training.loader_epochs.finish_loop(self._number)
         finally:
             self._outputs = None
+            self._is_in_loop = False
+
+    def _hand_out(self, batch: Any) -> Any:
+        """Return a training's batch for the script, which may leave its loop with that."""
+        self._had_last_batch = self._training.is_in_last_round
+        return self._to_device(batch)
 
     def _batches_to_look_at(self) -> Iterator[Any]:
         """Return an iterator over this rank's first batch, if it has one, for `next(iter(loader))`.
@@ -253,7 +276,7 @@ class Loader:
         if self.is_stream:  # the ranks take turns
             turn = rank // training.group_size
             return islice(self.loader, turn, turn + 1)
-        batches = self._share_of(rank).batches(training.loader_epochs.epoch_of(self._number))
+        batches = self._share_of(rank).batches(self.epoch)
         return islice(batches, self._skipped, self._skipped + 1)
 
     def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
@@ -264,8 +287,8 @@ class Loader:
         training = self._training
         loop = loop_of(training.job)
         shares.begin(stage, training)
-        share = self._share_of(shares.rank_in(stage, training))
-        batches = share.batches(training.loader_epochs.epoch_of(self._number))
+        share = self.share = self._share_of(shares.rank_in(stage, training))
+        batches = share.batches(self.epoch)
         with loop.engine.needing_ranks(launched.initial_workers()), world.in_share():
             for batch in islice(batches, self._skipped, None):
                 role.pass_barrier()
@@ -284,7 +307,7 @@ class Loader:
         loop = loop_of(training.job)
         dataset: Any = self.loader.dataset
         if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, training.data_ranks):
-            dataset.set_epoch(training.loader_epochs.epoch_of(self._number))
+            dataset.set_epoch(self.epoch)
         outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
         self._outputs = outputs
         with closing(world.evaluate(outputs.iterate(self._unskipped()))) as host_batches:

@@ -1,0 +1,170 @@
+"""The loaders that `prepare` returns: what Accelerate makes for the script's rank, with the job's iteration."""
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial, wraps
+from typing import Any
+
+from accelerate import data_loader as stock
+from accelerate.state import GradientState
+from torch.utils.data import DataLoader
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface.loops.prepared_loader import Loader
+from elaswave.launch.worker.import_hooks import replace_everywhere
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+
+CHANGED_LATE = (
+    "has no effect, as the job loads from the loader that `prepare` was given",
+    "set it on that loader, before `prepare`",
+)
+HAS_NO_STATE = ("has no state, as no worker reads all batches", "resume with load_state and skip_first_batches")
+
+
+def prepare_for_rank(loader: Any, rank: int, **options: Any) -> Any:
+    """Return what Accelerate prepares for a rank, and leave the script's sampler and torch's generator as they are.
+
+    The job draws its order from these.
+    """
+    sampler: Any = stock.get_sampler(loader)
+    has_no_generator = getattr(sampler, "generator", ...) is None
+    if options["use_seedable_sampler"]:  # Accelerate replaces the sampler within
+        loader = copy.copy(loader)
+        vars(loader).update(batch_sampler=copy.copy(loader.batch_sampler), sampler=copy.copy(loader.sampler))
+    options["rng_types"] = [*options["rng_types"]]
+    with restoring(GLOBAL_GENERATORS):
+        prepared = stock.prepare_data_loader(loader, process_index=rank, **options)
+    if has_no_generator:
+        sampler.generator = None
+    return prepared
+
+
+class RankLoaders:
+    """Accelerate's own loader of each rank that this worker has been, and the job's loops over their data.
+
+    They aren't variables of the script, so no other worker gets them.
+    """
+
+    def __init__(self, loops: Loader, prepare: Callable[[int], Any]) -> None:
+        self.loops = loops
+        self._prepare = prepare
+        self._by_rank = dict[int, Any]()
+        self._settings = list[tuple[Any, dict[str, Any]]]()  # parts of these loaders, with their first attributes
+
+    def of_rank(self, rank: int) -> Any:
+        if rank not in self._by_rank:
+            self._by_rank[rank] = self._prepare(rank)
+            base = self._by_rank[rank].base_dataloader
+            parts = [base, base.batch_sampler] if isinstance(base.batch_sampler, stock.BatchSamplerShard) else [base]
+            self._settings += [(part, dict(vars(part))) for part in parts]
+        return self._by_rank[rank]
+
+    def for_script(self) -> Any:
+        is_dispatched = isinstance(self.of_rank(0), stock.DataLoaderDispatcher)
+        return (DataLoaderDispatcher if is_dispatched else DataLoaderShard)(self)
+
+    def skipping(self, batches: int, skip: Callable[[Any, int], Any]) -> "RankLoaders":
+        """Return the same without the first batches; `skip` is Accelerate's function for that."""
+        skipping = RankLoaders(self.loops.skipping(batches), lambda rank: skip(self.of_rank(rank), batches))
+        skipping._settings += self._settings
+        return skipping
+
+    def check_unchanged(self) -> None:
+        """Raise NotElastic if the script has changed how one of these loaders makes its batches."""
+        for part, settings in self._settings:
+            for name, value in settings.items():
+                if not name.startswith("_") and vars(part).get(name) is not value:
+                    raise NotElastic(f"{type(part).__name__}.{name}", "changed in a prepared loader", *CHANGED_LATE)
+
+
+class ElasticIteration:
+    """A mixin for Accelerate's loaders, whose attributes are those of the rank that this worker is at the moment."""
+
+    def __init__(self, rank_loaders: RankLoaders) -> None:
+        self.rank_loaders = rank_loaders
+
+    def __init_subclass__(cls) -> None:
+        """Do nothing, as Accelerate's hook would hide the properties below."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "rank_loaders":
+            raise AttributeError(name)
+        return getattr(self.rank_loaders.of_rank(self.rank_loaders.loops.data_rank), name)
+
+    @property
+    def __class__(self) -> Any:  # type: ignore[override]
+        """Accelerate's answer, without a question for the rank: `isinstance` reads this of any object."""
+        return DataLoader
+
+    def __reduce__(self) -> Any:
+        return type(self), (self.rank_loaders,)
+
+    def __len__(self) -> int:
+        return len(self.rank_loaders.loops)
+
+    def __iter__(self) -> Iterator[Any]:
+        self.rank_loaders.check_unchanged()
+        return self.rank_loaders.loops.iterate(partial(_as_active_loader, self))
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch that the data set gets when the next loop begins. Samplers always get the job's epoch."""
+        self.rank_loaders.loops.epoch = epoch
+
+    iteration = property(lambda self: self.rank_loaders.loops.epoch, set_epoch)
+
+    @property
+    def end_of_dataloader(self) -> bool:
+        loops = self.rank_loaders.loops
+        return loops.has_last_batch if loops.share is None else loops.share.loader.end_of_dataloader
+
+    @property
+    def remainder(self) -> int:
+        """The number of samples in the last round that are no repetitions; 0 if all count."""
+        loops = self.rank_loaders.loops
+        return loops.samples_in_filled_round if loops.share is None else loops.share.loader.remainder
+
+    def state_dict(self) -> Any:
+        return _stateful(self.rank_loaders.loops.loader).state_dict()
+
+    def load_state_dict(self, state_dict: Any) -> None:
+        _stateful(self.rank_loaders.loops.loader).load_state_dict(state_dict)
+
+
+class DataLoaderShard(ElasticIteration, stock.DataLoaderShard):  # type: ignore[misc]
+    """A prepared loader of which each rank reads its own part."""
+
+
+class DataLoaderDispatcher(ElasticIteration, stock.DataLoaderDispatcher):  # type: ignore[misc]
+    """A prepared loader that Accelerate would read on rank 0."""
+
+
+def _stateful(loader: Any) -> Any:
+    if not hasattr(loader, "load_state_dict"):
+        raise NotElastic("a prepared loader", type(loader).__name__, *HAS_NO_STATE)
+    return loader
+
+
+@contextmanager
+def _as_active_loader(loader: ElasticIteration) -> Iterator[None]:
+    """Register a loader with `gradient_state` in this context; scripts ask there whether a batch is the last."""
+    state = GradientState()
+    state._add_dataloader(loader)
+    try:
+        yield
+    finally:
+        if state.initialized:  # a script may have reset it
+            state._remove_dataloader(loader)
+
+
+def keep_iteration_when_skipping() -> None:
+    """Wrap Accelerate's `skip_first_batches`, which makes a loader of its own class out of any prepared one."""
+    skip = stock.skip_first_batches
+
+    @wraps(skip)
+    def skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
+        if isinstance(dataloader, ElasticIteration):
+            return dataloader.rank_loaders.skipping(num_batches, skip).for_script()
+        return skip(dataloader, num_batches)
+
+    replace_everywhere({id(skip): skip_first_batches})

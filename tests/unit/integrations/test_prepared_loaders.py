@@ -1,0 +1,86 @@
+"""A script holds the loaders of its framework, and finds its rank's gradients between the batches of a step."""
+
+import copy
+from itertools import zip_longest
+
+import pytest
+import torch
+from support.lazy import Lazy
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.errors import NotElastic
+
+accelerate = Lazy("accelerate")
+elastic = Lazy("elaswave.integrations.accelerate")
+
+
+class Numbers(IterableDataset):
+    def __init__(self, count):
+        self.count = count
+
+    def __len__(self):
+        return self.count
+
+    def __iter__(self):
+        return iter(range(self.count))
+
+
+@pytest.fixture
+def accelerator(monkeypatch):
+    monkeypatch.setenv("ELASWAVE_WORKERS", "2")
+    made = elastic.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    yield made
+    made.end_training()
+
+
+@pytest.mark.parametrize("is_seedable", [False, True])
+def test_a_loader_is_accelerates_and_leaves_the_order_to_the_job(is_seedable, accelerator):
+    accelerator.dataloader_config.use_seedable_sampler = is_seedable
+    given = DataLoader(range(16), 2, shuffle=True)
+    before = torch.get_rng_state()
+    loader = copy.copy(accelerator.prepare(given))
+    assert torch.equal(before, torch.get_rng_state())
+    assert (given.batch_sampler.sampler, given.sampler.generator) == (given.sampler, None)
+    assert isinstance(loader, DataLoader)
+    assert isinstance(loader, accelerate.data_loader.DataLoaderShard)
+    rest = accelerate.skip_first_batches(accelerator.skip_first_batches(loader, 1), 2)
+    assert (len(rest), len(rest.base_dataloader), rest.total_batch_size) == (1, 1, 4)
+    loader.base_dataloader.collate_fn = list
+    with pytest.raises(NotElastic, match="collate_fn"):
+        iter(loader)
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("count", [12, 13, 15, 17])
+def test_split_batches_are_those_of_accelerate_without_repeated_samples(count, drop_last):
+    whole = DataLoader(range(count), 6, drop_last=drop_last).batch_sampler
+    shards = [accelerate.data_loader.BatchSamplerShard(whole, 3, rank, True, False) for rank in range(3)]
+    wanted = [part for parts in zip_longest(*shards) for part in parts if part]
+    for data, is_dispatched in ((range(count), False), (Numbers(count), False), (Numbers(count), True)):
+        loader = DataLoader(data, 6, drop_last=drop_last)
+        parts = elastic.split_batches.in_parts(loader, 3, is_dispatched=is_dispatched)
+        if is_dispatched and count == 15 and not drop_last:  # it cuts the last batch evenly
+            wanted[-2:] = [12], [13], [14]
+        assert ([part.tolist() for part in parts], len(parts)) == (wanted, len(wanted))
+
+
+def test_imitated_ranks_must_all_change_their_gradients_alike(accelerator):
+    model = torch.nn.Linear(1, 1)
+    loader = DataLoader(torch.arange(4.0)[:, None])
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters()), loader)
+
+    def train(zeroed):
+        for x in loader:
+            if x >= 2:
+                assert model.weight.grad == (x - 2) / 2
+            if x == zeroed:
+                model.zero_grad()
+            with accelerator.accumulate(model):
+                accelerator.backward(model(x).sum())
+                optimizer.step()
+
+    train(-1)
+    with pytest.raises(NotElastic, match="only some ranks"):
+        train(3)
+    with pytest.raises(NotElastic, match="was left"):
+        accelerator.end_training()
