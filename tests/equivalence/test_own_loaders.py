@@ -29,7 +29,7 @@ def run(tmp_path_factory):
             assert job.ended(agent, 120) == 0, job.output(agent)
             output = job.output(agent)
         assert len([*folder.glob("died*")]) == variables.get("DIE", "").count(":") // 2, output
-        assert len([*folder.glob("saved/*/model.safetensors")]) == 3, output
+        assert len([*folder.glob("saved/**/model.safetensors")]) == 3, output
         texts = dict(re.findall(r"RESULT ([\w ]+) = ([^;\n]*);", output))
         texts |= {str(path.relative_to(folder)): path.read_text() for path in folder.glob("saved/**/sum-*")}
         return {key: json.loads(text) for key, text in texts.items()}, output
@@ -56,8 +56,8 @@ def test_kills_change_no_bit_and_lose_no_file(saves, kills, spares, run):
 
 @pytest.mark.parametrize("kill", ["batch:1:7", "hook:0:13"])
 def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(kill, run):
-    shrunk, output = run(restarts=0, SAVES="gathers", DIE=kill)
-    healthy, _ = run(SAVES="gathers")
+    shrunk, output = run(restarts=0, SAVES="all", DIE=kill)
+    healthy, _ = run(SAVES="all")
     for key in ("weights", "evaluation 2 0", "evaluation 2 1", "saved/sum-last"):
         assert shrunk[key] == healthy[key], output
 

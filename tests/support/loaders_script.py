@@ -1,7 +1,7 @@
 """An unedited Accelerate script that splits its batches, clips after each, and saves a file on every rank.
 
 DIE=place:rank:count,... kills each of these ranks once. STREAM=1 trains on a stream. SAVES=main saves on the main
-process alone, and SAVES=gathers calls a collective in the hook.
+process alone, SAVES=all lets Accelerate name the folders, and SAVES=gathers calls a collective in the hook.
 """
 
 import json
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 from accelerate import Accelerator, DataLoaderConfiguration, skip_first_batches
-from accelerate.utils import gather_object
+from accelerate.utils import ProjectConfiguration, gather_object
 from torch.utils.data import DataLoader, IterableDataset
 
 SAVES = os.environ.get("SAVES")
@@ -43,7 +43,8 @@ def save_own_sum(models, weights, folder):
 
 
 config = DataLoaderConfiguration(split_batches=True)
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3, dataloader_config=config)
+project = ProjectConfiguration("saved", automatic_checkpoint_naming=SAVES == "all")
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3, dataloader_config=config, project_config=project)
 accelerator.register_save_state_pre_hook(save_own_sum)
 count = 0
 with accelerator.split_between_processes([*range(5)]) as part:

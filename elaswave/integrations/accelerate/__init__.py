@@ -107,6 +107,8 @@ class Accelerator(accelerate.Accelerator):
         launched.check_launcher()
         self.__sharded = _take_sharded_models(more)
         self.__trigger = Trigger()
+        self.__save_count = checkpoints.SaveCount()
+        self.__saves = self.__next_number = 0  # a replacement gets these from the survivors, like the project's number
         self.__save_hooks = OrderedDict[int, Callable[..., None]]()
         check_script_state(job, is_sharded=self.__sharded is not None)
         for name, remedy in REFUSED_ARGUMENTS.items():
@@ -135,6 +137,8 @@ class Accelerator(accelerate.Accelerator):
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
         self.__training.held.append(self.__trigger.variables)
+        if project.automatic_checkpoint_naming:
+            self.__training.held.append(self.__save_count.of_rank)
         self.__training.splits_batches = config.split_batches
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler
@@ -295,6 +299,7 @@ class Accelerator(accelerate.Accelerator):
         if self.gradient_accumulation_steps > 1 and not self.__asks_to_accumulate:
             difference = NotElastic("gradient_accumulation_steps", self.gradient_accumulation_steps, *NOT_ACCUMULATED)
             launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
+        self.__save_count.of_rank.saves = self.__saves  # a worker that has joined between steps has no own count
         factor = self.__training.loss_factor
         if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
             factor *= self.gradient_accumulation_steps
@@ -351,6 +356,9 @@ class Accelerator(accelerate.Accelerator):
         A script may call this on the main process alone, so that waits for nobody. Other ranks add their hooks' files.
         """
         project = self.project_configuration
+        if project.automatic_checkpoint_naming and launched.world.is_replacing:
+            self.__save_count.rewind(project, self.__saves, self.__next_number)
+            self.__saves = self.__save_count.of_rank.saves
         final = checkpoints.final_folder(project, output_dir)
         if role.is_in_extra_batch:
             role.pass_barrier()
@@ -372,6 +380,8 @@ class Accelerator(accelerate.Accelerator):
                 write(folder=folder, weights=self.__run_save_hooks(folder))
         elif not is_main:
             project.iteration += 1  # the number of the next automatically named folder
+        self.__saves = self.__save_count.of_rank.saves = self.__saves + 1
+        self.__next_number = project.iteration
         role.pass_barrier()  # until here, a successor would need the staged files
         if is_main and staging is not None:
             shutil.rmtree(staging.parent)
@@ -379,7 +389,12 @@ class Accelerator(accelerate.Accelerator):
 
     def __writing(self, final: Path) -> AbstractContextManager[Path]:
         self.__runtime.confirm_owner()
-        return checkpoints.writing(self.project_configuration, final, has_hooks=bool(self.__save_hooks))
+        return checkpoints.writing(
+            self.project_configuration,
+            final,
+            has_hooks=bool(self.__save_hooks),
+            is_repeated=launched.world.is_replacing,
+        )
 
     @contextmanager
     def __adding_to(self, final: Path) -> Iterator[Path]:
@@ -397,6 +412,7 @@ class Accelerator(accelerate.Accelerator):
         """Call the script's hooks, and return the weights that they leave to be written."""
         models = self._models if self.__sharded is None else ()
         weights = [self.get_state_dict(model, unwrap=False) for model in models]
+        folder.mkdir(parents=True, exist_ok=True)
         for hook in [*self.__save_hooks.values()]:
             hook(self._models, weights, str(folder))
         return weights
@@ -435,10 +451,13 @@ class Accelerator(accelerate.Accelerator):
         staging = (
             parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}" / (final.resolve().name or "root")
         )
-        if self.__save_hooks:
-            staging.mkdir(parents=True, exist_ok=True)
+        is_zero = self.__sharded.deepspeed is not None  # the journals of stored runs have its hooks' gathers first
+        if self.__save_hooks and is_zero:
             self.__run_save_hooks(staging)
         self.__sharded.save(staging, self._models, self._optimizers)
+        if self.__save_hooks and not is_zero:
+            self.__run_save_hooks(staging)
+            launched.world.wait_for_workers()
         return staging
 
     @contextmanager

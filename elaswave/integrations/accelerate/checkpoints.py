@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 
@@ -14,6 +15,22 @@ from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import folders, updates
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
+
+
+class SaveCount:
+    """Keeps the number of the next checkpoint right in a replacement, which gets that of survivors who are ahead.
+
+    Attributes:
+        of_rank: an object that the job keeps for the rank, out of the script's reach.
+    """
+
+    def __init__(self) -> None:
+        self.of_rank = SimpleNamespace(saves=0)
+
+    def rewind(self, project: ProjectConfiguration, saves: int, next_number: int) -> None:
+        """Take back those of the survivors' `saves` that this rank has still to do, unless the script sets numbers."""
+        if project.iteration == next_number:
+            project.iteration -= saves - self.of_rank.saves
 
 
 def numbered_parent(project: ProjectConfiguration) -> Path:
@@ -30,14 +47,15 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
 
 
 @contextmanager
-def writing(project: ProjectConfiguration, final: Path, *, has_hooks: bool = False) -> Iterator[Path]:
+def writing(project: ProjectConfiguration, final: Path, *, has_hooks: bool = False, is_repeated: bool = False) -> Iterator[Path]:
     """Yield a staging folder for Accelerate to write to, and then publish it as the checkpoint `final`.
 
     Checkpoints beyond `total_limit` are deleted only after that; Accelerate would delete them before it writes.
-    If the script `has_hooks`, other ranks may have added their files already.
+    If the script `has_hooks`, other ranks may have added their files already. A save that `is_repeated` by a
+    replacement may be complete.
     """
     is_numbered = project.automatic_checkpoint_naming
-    is_begun = updates.is_unfinished(final) or (has_hooks and not any(final.glob(f"{RNG_STATE_NAME}_*")))
+    is_begun = is_repeated or updates.is_unfinished(final) or (has_hooks and not any(final.glob(f"{RNG_STATE_NAME}_*")))
     surplus = _surplus(project, but_for=final if is_begun else None) if is_numbered else []
     if is_numbered and not is_begun and final.exists() and final not in surplus:
         raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")

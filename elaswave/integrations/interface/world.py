@@ -222,6 +222,11 @@ class World:
         loop = self._loop
         return self._role.is_sandboxed or (loop is not None and loop.is_catching_up and not loop.replay.is_for_real)
 
+    @property
+    def is_replacing(self) -> bool:
+        """Whether this process does a failed rank's work on its way to the survivors, who may be further on."""
+        return (loop := self._loop) is not None and loop.replay.is_for_real
+
     def rank_for_early_work(self) -> int | None:
         """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
 
@@ -574,11 +579,11 @@ class World:
             pass
         elif self._is_in_real_batch:
             self._role.pass_barrier()
-            self._wait_for_workers()
+            self.wait_for_workers()
         elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
             self._role.pass_barrier()
-            self._wait_for_workers()
+            self.wait_for_workers()
         else:
             loop.files.on_main(_barrier)
 
@@ -595,7 +600,7 @@ class World:
         if name and not is_of_script:
             self._role.pass_barrier()
         elif not self._pass_barrier() and is_of_script:
-            self._wait_for_workers()
+            self.wait_for_workers()
 
     def _pass_barrier(self) -> bool:
         """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
@@ -630,12 +635,12 @@ class World:
     def going_first(self, is_first: bool) -> Iterator[None]:
         """Let the real ranks that are first run this context before the others begin it."""
         if not is_first and not self._pass_barrier():
-            self._wait_for_workers()
+            self.wait_for_workers()
         yield
         if is_first and not self._pass_barrier():
-            self._wait_for_workers()
+            self.wait_for_workers()
 
-    def _wait_for_workers(self) -> None:
+    def wait_for_workers(self) -> None:
         """Wait for all workers that have not failed, in or after a training, if they all come to this place."""
         if self._is_in_real_batch:
             self._in_batch("barrier", None, is_of_script=False)

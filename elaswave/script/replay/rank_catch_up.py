@@ -9,6 +9,7 @@ the results of their collectives from their log.
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,6 +22,8 @@ from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.library_objects import has_variables_of_script
+from elaswave.script.variables.objects import running_frames
 from elaswave.script.variables.own_values import values_of
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
@@ -199,6 +202,8 @@ class RankCatchUp:
         """
         loop = self._loop
         paths = {*package["changed"], *package["differing"]}
+        if self._operand is not None:  # the framework's functions around the collective hold this rank's operands
+            paths.update(dict(takewhile(lambda pair: not has_variables_of_script(pair[1]), running_frames())))
         if (stored := package["values"].get(loop.ranks.own)) is not None:
             paths.update(values_of(as_bytes(stored)).paths)
         return paths | {*(loop.ranks.snapshots.capture().paths if self.is_for_real else ())}
