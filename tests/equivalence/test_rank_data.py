@@ -14,6 +14,7 @@ SCRIPT = str(ROOT / "tests/support/rank_data_script.py")
 CASES = {
     "trainer": "sampling,own class,sampler,subclass,stream,split",
     "lightning": "own class,sampler,subclass,stream",
+    "fabric": "stream,sampler,subclass",
 }
 
 
@@ -59,6 +60,8 @@ def test_kills_change_no_bit(healthy, is_thorough, tmp_path):
 @pytest.mark.slow
 def test_a_resume_changes_no_bit(healthy, tmp_path):
     framework, folder, results = healthy
+    if framework == "fabric":
+        pytest.skip("its checkpoints resume with a whole epoch")
     assert run(tmp_path, framework, RESUME=str(folder)) == results
 
 

@@ -40,6 +40,7 @@ from elaswave.integrations.interface.loops.batchwise import (
     write_position,
 )
 from elaswave.integrations.interface.loops.prepared_loader import Loader
+from elaswave.integrations.interface.own_loaders import divides_itself, has_stream
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.sharding.request import DISPATCHED
@@ -145,6 +146,8 @@ class Accelerator(accelerate.Accelerator):
         )
         if (config.dispatch_batches is False or not self.__places_batches) and not config.split_batches:
             self.__training.streams_of_ranks = data_parallel.streams_of_ranks
+        if config.dispatch_batches is False or not self.__places_batches:
+            self.__training.reading.loader_of_job = partial(_undivided, self.__training)
         self.__asks_to_accumulate = False
         self.__tracker_arguments: tuple[Any, Any] | None = None
         role.follow_job(self.__job, self.__take_over)
@@ -516,6 +519,17 @@ class Accelerator(accelerate.Accelerator):
 def _copy_to_device(batch: Any, device: torch.device) -> Any:
     """Return a copy of a batch on a device, as context parallelism cuts it in place, and it may come again."""
     return send_to_device(copy.deepcopy(batch), device)
+
+
+def _undivided(training: BatchwiseTraining, loader: Any) -> Any:
+    """Return a loader that every rank reads; raise NotElastic for a stream that Accelerate would divide once more."""
+    is_read_whole = has_stream(loader) and not training.streams_of_ranks(loader, training.data_ranks)
+    if is_read_whole and divides_itself(loader, training.group_size):
+        reason = "gives each rank other batches, of which Accelerate takes only a part"
+        raise NotElastic(
+            "DataLoader.dataset", type(loader.dataset).__name__, reason, "leave the division to Accelerate"
+        )
+    return loader
 
 
 def _only_if(is_due: Callable[[], bool], function: Callable[..., Any] | None) -> Callable[..., Any]:

@@ -11,9 +11,9 @@ from accelerate.state import GradientState
 from torch.utils.data import DataLoader
 
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.data_parallel import keeping_order
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.launch.worker.import_hooks import replace_everywhere
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 CHANGED_LATE = (
     "has no effect, as the job loads from the loader that `prepare` was given",
@@ -27,17 +27,12 @@ def prepare_for_rank(loader: Any, rank: int, **options: Any) -> Any:
 
     The job draws its order from these.
     """
-    sampler: Any = stock.get_sampler(loader)
-    has_no_generator = getattr(sampler, "generator", ...) is None
     if options["use_seedable_sampler"]:  # Accelerate replaces the sampler within
         loader = copy.copy(loader)
         vars(loader).update(batch_sampler=copy.copy(loader.batch_sampler), sampler=copy.copy(loader.sampler))
     options["rng_types"] = [*options["rng_types"]]
-    with restoring(GLOBAL_GENERATORS):
-        prepared = stock.prepare_data_loader(loader, process_index=rank, **options)
-    if has_no_generator:
-        sampler.generator = None
-    return prepared
+    with keeping_order(loader):
+        return stock.prepare_data_loader(loader, process_index=rank, **options)
 
 
 class RankLoaders:

@@ -7,10 +7,11 @@ gradients of some rounds.
 import copy
 import math
 from collections.abc import Iterator, Sized
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from accelerate.data_loader import BatchSamplerShard, IterableDatasetShard, prepare_data_loader
+from accelerate.data_loader import BatchSamplerShard, IterableDatasetShard, get_sampler, prepare_data_loader
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -22,6 +23,7 @@ from torch.utils.data import (
 )
 
 from elaswave.errors import ConfigError, NotElastic
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 DROPS_ROUND = "drop_last drops the samples that don't fill a batch on every worker"
 SHORT_STEP = "the gradient of an epoch's shorter last step is divided by the full number of accumulated batches"
@@ -39,6 +41,17 @@ def refuse_split_by_node(loader: Any) -> None:
         reason = "gives each process other samples"
         remedy = "leave it out, as elaswave shares out the batches"
         raise NotElastic("DataLoader.dataset", "split_dataset_by_node", reason, remedy)
+
+
+@contextmanager
+def keeping_order(loader: Any) -> Iterator[None]:
+    """Take back the generator that Accelerate draws for a loader's sampler in this context, as the job seeds that."""
+    sampler: Any = get_sampler(loader)
+    has_no_generator = getattr(sampler, "generator", ...) is None
+    with restoring(GLOBAL_GENERATORS):
+        yield
+    if has_no_generator:
+        sampler.generator = None
 
 
 def streams_of_ranks(loader: Any, ranks: int) -> list[Any]:

@@ -6,9 +6,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, role, world
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import RankData
@@ -83,7 +85,7 @@ def loader_of_job(
         return own
     as_rank = partial(_alone_as_rank, group_size=group_size)
     rank = world.rank // group_size % ranks
-    if arrival.is_late():  # its rank may have changed since the script asked
+    if _is_new_worker():  # its rank may have changed since the script asked
         with as_rank(rank):
             own = hook.for_script()
     with as_rank(rank):
@@ -92,6 +94,7 @@ def loader_of_job(
         ranks=ranks,
         own_loader=own,
         own_rank=rank,
+        reads_own=not _may_be_overwritten(),
         make=hook.for_job,
         as_rank=as_rank,
         set_epoch=set_epoch,
@@ -102,9 +105,43 @@ def loader_of_job(
     return own if data.are_alike and has_stream(own) else DataLoader(data, batch_size=None)
 
 
-def rank_data_of(loader: Any) -> RankData | None:
-    data = getattr(loader, "dataset", None)
-    return data if isinstance(data, RankData) else None
+def divides_itself(loader: DataLoader, group_size: int = 1) -> bool:
+    """Return whether a stream gives other batches when it sees another rank."""
+    hook = LoaderHook(lambda: loader)
+    return loader_of_job(loader, hook, lambda *_: None, repeats=True, group_size=group_size) is not loader
+
+
+def has_own_iteration(loader: Any) -> bool:
+    """Return whether a loader may yield other batches than those of its sampler. One with a state is taken not to."""
+    if not isinstance(loader, DataLoader):
+        return True
+    return type(loader).__iter__ is not DataLoader.__iter__ and not hasattr(loader, "load_state_dict")
+
+
+def sampler_of_present_rank(loader: Any) -> DistributedSampler | None:
+    """Return the script's own `DistributedSampler` of a loader, set to the rank that the script sees; or None."""
+    sampler: Any = loader.sampler if isinstance(loader, DataLoader) else None
+    if type(sampler) is not DistributedSampler or sampler.num_replicas != world.size:
+        return None
+    return data_parallel.sampler_of_rank(sampler, world.rank, world.size)
+
+
+def _is_new_worker() -> bool:
+    """Return whether this process runs code that the other workers have behind them."""
+    if (job := world.job_in_training) is not None:
+        return Runtime(job).is_catching_up
+    return arrival.is_late() if (stay := world.stay) is None else not stay.has_state
+
+
+def _may_be_overwritten() -> bool:
+    """Return whether a loader that the script makes now may get the attributes of another rank's.
+
+    A new worker and a resumed run get all values that the script has made since its first loop began.
+    """
+    job = role.job
+    if job is None or not (job._has_begun or world.stay is not None):
+        return False
+    return _is_new_worker() or Runtime(job).may_resume
 
 
 @contextmanager

@@ -259,6 +259,11 @@ class Runtime:
             self._loop.gradients.resume(exponents)
         return None if position is None else go_on(self._loop, loader, position)
 
+    @property
+    def may_resume(self) -> bool:
+        """Whether the job may go on from a checkpoint of its own."""
+        return bool(self._member.restart.checkpoint or self.config.checkpoint.resume)
+
     def may_load_by_rank(self, position: Position | None, models: Sequence[nn.Module]) -> bool:
         """Return whether the training's data may see the ranks. A run that has begun otherwise keeps its order.
 

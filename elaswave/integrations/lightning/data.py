@@ -13,7 +13,6 @@ from elaswave.base import lightning_names
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
-from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.step_size import LoopLimits
 from elaswave.integrations.lightning.package import (
     ProgressBar,
@@ -21,6 +20,7 @@ from elaswave.integrations.lightning.package import (
     _get_distributed_sampler,
     _parse_num_batches,
 )
+from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.corrections import Corrections
 
 SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)

@@ -15,6 +15,12 @@ from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
+from elaswave.integrations.interface.own_loaders import (
+    LoaderHook,
+    has_own_iteration,
+    loader_of_job,
+    sampler_of_present_rank,
+)
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.package import (
     Fabric,
@@ -111,6 +117,8 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         self.__training.sets_epoch = lambda loader, workers: False
         self.__training.dealt_out = data_parallel.dealt_by_samples
         self.__asks_for_sampler = False
+        self.__divided = WeakSet[DataLoader]()  # by Fabric's sampler
+        self.__training.reading.loader_of_job = self.__loader_of_job
         self.__samplers = WeakSet[Any]()  # that Fabric has made for this rank
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
@@ -201,12 +209,27 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         )
         of_rank = dataloader
         if ranks > 1 and not loops.is_stream:
+            self.__divided.add(dataloader)
             # The job also trains with loaders that Fabric can't divide, such as those of an endless sampler.
             with suppress(TypeError, MisconfigurationException), restoring(GLOBAL_GENERATORS):
                 sampler = Fabric._get_distributed_sampler(dataloader, num_replicas=ranks, rank=loops.data_rank)
                 of_rank = _update_fabric_loader(dataloader, sampler)
                 self.__samplers.add(sampler)
         return PreparedLoader(of_rank, loops)
+
+    def __loader_of_job(self, given: DataLoader) -> DataLoader:
+        """Return the loader whose batches the job shares out: the script's, unless each rank needs its own."""
+        is_divided = given in self.__divided
+        if is_divided and not has_own_iteration(given):
+            return given
+
+        def of_present_rank() -> DataLoader:
+            if is_divided:
+                return RankShare(given, world.rank % world.size, world.size).loader
+            sampler = sampler_of_present_rank(given)
+            return given if sampler is None else _update_fabric_loader(given, sampler)
+
+        return loader_of_job(of_present_rank(), LoaderHook(of_present_rank), _set_sampler_epoch, repeats=False)
 
     def __on_batch(self, batch: Any) -> Any:
         self.__update_role()

@@ -5,12 +5,17 @@ from functools import partial
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import world
-from elaswave.integrations.interface.own_loaders import LoaderHook, has_stream, loader_of_job
+from elaswave.integrations.interface.own_loaders import (
+    LoaderHook,
+    has_own_iteration,
+    has_stream,
+    loader_of_job,
+    sampler_of_present_rank,
+)
 from elaswave.integrations.lightning.package import (
     MisconfigurationException,
     RunningStage,
@@ -43,11 +48,8 @@ def hook_of(trainer: Any) -> LoaderHook:
 
 def _for_present_rank(given: Any) -> Any:
     """Return a loader that the script has passed to `fit`, with its `DistributedSampler` set to the present rank."""
-    sampler: Any = getattr(given, "sampler", None)
-    if type(given) is not DataLoader or type(sampler) is not DistributedSampler or sampler.num_replicas != world.size:
-        return given
-    of_rank = data_parallel.sampler_of_rank(sampler, world.rank, world.size)
-    return _update_dataloader(given, of_rank, RunningStage.TRAINING)
+    sampler = sampler_of_present_rank(given)
+    return given if sampler is None else _update_dataloader(given, sampler, RunningStage.TRAINING)
 
 
 def _gets_sampler(trainer: Any, loader: Any) -> bool:
@@ -68,8 +70,7 @@ def of_present_rank(trainer: Any, given: Any) -> Any:
 
 def loader_for_job(trainer: Any, given: Any, hook: LoaderHook, limit: int | float) -> Any:
     """Return the loader whose batches the job shares out. `limit` is the script's `limit_train_batches`."""
-    has_own_iteration = type(given).__iter__ is not DataLoader.__iter__ if isinstance(given, DataLoader) else True
-    if _gets_sampler(trainer, given) and (hasattr(given, "load_state_dict") or not has_own_iteration):
+    if _gets_sampler(trainer, given) and not has_own_iteration(given):
         return given
     repeats = isinstance(limit, int) or trainer.max_steps >= 0
     return loader_of_job(of_present_rank(trainer, given), hook, partial(_set_epoch, repeats=repeats), repeats=repeats)

@@ -10,11 +10,11 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import step_size
-from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import Progress
+from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.step import Step
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.interface.own_loaders import rank_data_of
 from elaswave.integrations.interface.step_size import KEPT_SIZE
 from elaswave.script.data.order import length_of
+from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop import corrections
 from elaswave.script.loop.corrections import Corrections
 

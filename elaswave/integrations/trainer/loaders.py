@@ -1,20 +1,26 @@
 """Prepares a Trainer's loaders: the script holds that of its rank, and the job reads the batches of all ranks."""
 
 import copy
+import operator
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from accelerate.data_loader import DataLoaderAdapter, DataLoaderDispatcher, DataLoaderShard, get_sampler
+from accelerate.data_loader import (
+    BatchSamplerShard,
+    DataLoaderAdapter,
+    DataLoaderDispatcher,
+    DataLoaderShard,
+    get_sampler,
+)
 from torch.utils.data import DistributedSampler
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import world
-from elaswave.integrations.interface.own_loaders import LoaderHook, has_stream, loader_of_job, unread_copy
+from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.script.data.batch_sizes import batch_size_of, with_batch_size
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 PREPARATION = "_elaswave_preparation"  # the attribute of an accelerator that has its `Preparation`
 ORIGIN = "_elaswave_origin"  # the attribute of a rank's loader that has its `Origin`
@@ -25,10 +31,10 @@ UNSPLIT = (
 
 
 class Origin(NamedTuple):
-    """The loader with the batches of all ranks, and the attributes that a rank's loader had when it was prepared."""
+    """The loader with the batches of all ranks, and the settings that a rank's loader had when it was prepared."""
 
     whole: Any
-    attributes: dict[str, Any]
+    settings: list[Any]
 
 
 class WholeLoader(DataLoaderShard):
@@ -83,21 +89,12 @@ class Preparation:
             whole = _as(WholeLoader, self._prepare(divided, *args, **more))
         if own is None:
             return whole
-        vars(own)[ORIGIN] = Origin(whole, dict(vars(own.base_dataloader)))
+        vars(own)[ORIGIN] = Origin(whole, _settings_of(own))
         return own
 
     def _of_rank(self, loader: Any, *args: Any, **more: Any) -> Any:
-        """Prepare a loader for this rank, without the generator that Accelerate draws for its sampler.
-
-        The job seeds the order itself.
-        """
-        sampler: Any = get_sampler(loader)
-        lacks_generator = getattr(sampler, "generator", False) is None
-        with restoring(GLOBAL_GENERATORS):
-            own = self._prepare(loader, *args, **more)
-        if lacks_generator:
-            sampler.generator = None
-        return _as(DispatchedLoader, _as(RankLoader, own))
+        with data_parallel.keeping_order(loader):
+            return _as(DispatchedLoader, _as(RankLoader, self._prepare(loader, *args, **more)))
 
     def _with_batches_of_ranks(self, loader: Any) -> Any:
         """Return the loader whose batches go to the ranks in turn; with `split_batches`, these are parts of its own."""
@@ -108,6 +105,13 @@ class Preparation:
         if size is None or size % ranks:
             raise NotElastic("TrainingArguments.accelerator_config.split_batches", True, *UNSPLIT)
         return with_batch_size(loader, size // ranks)
+
+
+def _settings_of(prepared: Any) -> list[Any]:
+    """Return the public attributes by which a prepared loader makes its batches."""
+    base = prepared.base_dataloader
+    parts = [base, base.batch_sampler] if isinstance(base.batch_sampler, BatchSamplerShard) else [base]
+    return [value for part in parts for name, value in vars(part).items() if not name.startswith("_")]
 
 
 def _as(kind: type, prepared: Any) -> Any:
@@ -140,15 +144,14 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
 
 def _is_divided_by_accelerate_alone(own: Any, origin: Origin) -> bool:
     """Return whether the ranks' loaders are parts of one loader, and the script hasn't changed them since."""
-    if any(vars(own.base_dataloader).get(name) is not value for name, value in origin.attributes.items()):
+    if not all(map(operator.is_, _settings_of(own), origin.settings)):
         return False
     whole = origin.whole.base_dataloader
     if not has_stream(whole):
         return not isinstance(get_sampler(whole), DistributedSampler)
     if type(own) is DispatchedLoader or data_parallel.streams_of_ranks(whole, world.job_size):
         return True
-    stream = unread_copy(whole)
-    return loader_of_job(stream, LoaderHook(lambda: stream), _set_prepared_epoch, repeats=True) is stream
+    return not divides_itself(whole)
 
 
 def _unwrapped(loader: Any) -> Any:

@@ -6,7 +6,7 @@ Every worker reads the whole sampler, which is cheap, but loads only the samples
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from types import ModuleType
 from typing import Any, cast
 
@@ -26,7 +26,7 @@ from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
-from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
+from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
@@ -44,9 +44,6 @@ OBJECT_DEPTH = 3  # with the next two, limits what is compared of a sample that 
 PARTS_MAX = 16
 ELEMENTS_MAX = 1 << 16
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
-
-AsRank = Callable[[int], AbstractContextManager[Any]]
-"""A function that returns, for a batch's number, the context in which the script sees the rank that gets the batch."""
 
 
 class SeededBatches:
@@ -121,7 +118,7 @@ class Batches:
         dataset_epoch: returns for an epoch, or a pass of a stream, what the data set's `set_epoch` gets; None for no
             call.
         streams_of_ranks: returns for an epoch the part of a stream that each rank reads, if they have their own.
-        stream_as_rank: as `as_rank`, for a stream that all ranks take turns in. It sees the rank of the first batch.
+        stream_as_rank: as `as_rank`, for a stream. One that all ranks take turns in sees rank 0.
         is_of_rank: the loader has the batches of one rank; see `SamplerReader`.
     """
 
@@ -197,7 +194,7 @@ class Batches:
     def _reader_by_ranks(self, epoch: int) -> InterleavedLoader | None:
         """Return a reader in which the ranks take turns with the batches of their own streams, if they have such."""
         streams = self._streams_of_ranks(epoch)
-        return InterleavedLoader(self._loader, self._seed, streams) if streams else None
+        return InterleavedLoader(self._loader, self._seed, streams, self._stream_as_rank) if streams else None
 
     def begin_epoch(self, epoch: int) -> None:
         """Call the `set_epoch` of a data set with indices, once for an epoch, if it is to be called.

@@ -3,13 +3,13 @@
 import itertools
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, nullcontext
 from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, get_worker_info
 
 from elaswave.script.data.epochs import BatchPosition
-from elaswave.script.data.streams import Lane, LaneReader, Prefetcher, count_lanes
+from elaswave.script.data.streams import AsRank, Lane, LaneReader, Prefetcher, count_lanes
 
 
 class Snapshot(NamedTuple):
@@ -38,12 +38,16 @@ class InterleavedLoader:
     Args:
         streams_of_ranks: each rank's own part of the stream. The ranks then take turns with the batches that their
             loaders would yield. One process reads for all of them, so their number doesn't grow with the ranks.
+        as_rank: returns the context in which the part of a rank is read.
 
     Attributes:
         passes: number of the pass that begins next.
     """
 
-    def __init__(self, loader: DataLoader, seed: int, streams_of_ranks: Sequence[Any] = ()) -> None:
+    def __init__(
+        self, loader: DataLoader, seed: int, streams_of_ranks: Sequence[Any] = (), as_rank: AsRank = nullcontext
+    ) -> None:
+        self._as_rank = as_rank
         self._loader = loader
         self._seed = seed
         self._streams = streams_of_ranks or [loader.dataset]
@@ -80,7 +84,7 @@ class InterleavedLoader:
 
         After each round in which all processes tell their states, these become the snapshot to resume from.
         """
-        reader = ProcessReader(self._loader, self._seed, self._streams)
+        reader = ProcessReader(self._loader, self._seed, self._streams, self._as_rank)
         reader.bookmarks = {str(index): [[epoch, *state]] for index, state in enumerate(start.lanes)}
         batches_read = start.batches
         with closing(Prefetcher(self._loader, reader, _turns_after)) as prefetcher:
@@ -125,10 +129,20 @@ class ProcessLane(Lane):
 class ProcessReader(LaneReader):
     """A lane reader that gives a list with one batch, or an empty list when the process has no more."""
 
-    def __init__(self, loader: DataLoader, seed: int, streams: Sequence[Any]) -> None:
+    def __init__(self, loader: DataLoader, seed: int, streams: Sequence[Any], as_rank: AsRank) -> None:
+        self._as_rank = as_rank
         self._streams = streams
         self._num_processes = max(1, loader.num_workers)
         super().__init__(loader, seed, self._num_processes * len(streams))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a loader's process that is no fork, and so has no process group."""
+        return vars(self) | {"_as_rank": nullcontext}
+
+    def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
+        ((_, number),) = request
+        with self._as_rank(number % self._num_lanes // self._num_processes):
+            return super().__getitems__(request)
 
     def _new_lane(self, index: int, epoch: int, state: Sequence[Any] | None) -> Lane:
         rank, process = divmod(index, self._num_processes)

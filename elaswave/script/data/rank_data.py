@@ -15,6 +15,7 @@ class RankData(IterableDataset):
     Attributes:
         own_loader: the loader that the script has made in this process, and may go on changing.
         own_rank: the rank for which it has made that.
+        reads_own: that rank's batches come from that loader, and not from a new one.
         make: returns a new loader of the rank that the script sees meanwhile.
         as_rank: returns the context in which the script sees a rank.
         set_epoch: tells a loader its epoch, as the framework does.
@@ -33,9 +34,15 @@ class RankData(IterableDataset):
     set_epoch: Callable[[Any, int], None]
     length: int | None
     repeats: bool
+    reads_own: bool = True
     has_indices: bool = False
     are_alike: bool = False
     digest: str = ""
 
     def __iter__(self) -> Iterator[Any]:
         raise TypeError("the loaders of ranks are read by a job's loop")
+
+
+def rank_data_of(loader: Any) -> RankData | None:
+    data = getattr(loader, "dataset", None)
+    return data if isinstance(data, RankData) else None

@@ -4,7 +4,7 @@ A worker reads only the loaders of the ranks whose batches it computes. When it 
 loader, and brings it to the present batch.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -148,7 +148,7 @@ class RankReader:
         (self.stream or self._indexed).close()
 
 
-class RankLoaders(Stream):
+class InterleavedRanks(Stream):
     """The batches of all ranks in turn. Its `bookmarks` are those of the ranks' streams, by rank."""
 
     is_read_by_all = False
@@ -192,19 +192,22 @@ class RankLoaders(Stream):
         number, rank = divmod(position[1], self._data.ranks)
         if self._is_in_steps:  # a replay needs only some batch
             self._present_rank = rank
-            if rank != self._data.own_rank and epoch > self._compared_epoch:
+            if not self._is_own(rank) and epoch > self._compared_epoch:
                 self._compare_own_loader(epoch, rank)
         batch = self._reader_of(rank).get((epoch, number))
-        if rank == self._data.own_rank and not number and self._own_beginning[0] != epoch:
+        if self._is_own(rank) and not number and self._own_beginning[0] != epoch:
             self._own_beginning = epoch, digest_with_objects(batch)
         return batch
+
+    def _is_own(self, rank: int) -> bool:
+        return rank == self._data.own_rank and self._data.reads_own
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
         """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""
         data = self._data
         first_digest = partial(_first_digest, data, rank=data.own_rank, seed=self._seed, epoch=epoch)
         if self._own_beginning[0] != epoch:
-            if (reader := self._readers.pop(data.own_rank, None)) is not None:
+            if data.reads_own and (reader := self._readers.pop(data.own_rank, None)) is not None:
                 reader.close()  # a loader may allow only one iteration at a time
             self._own_beginning = epoch, first_digest(data.own_loader)
         self._compared_epoch = epoch
@@ -215,7 +218,7 @@ class RankLoaders(Stream):
     def _reader_of(self, rank: int) -> RankReader:
         data = self._data
         if rank not in self._readers:
-            loader = data.own_loader if rank == data.own_rank else _made(data, rank)
+            loader = data.own_loader if self._is_own(rank) else _made(data, rank)
             upcoming = partial(self._upcoming_of, rank)
             reader = self._readers[rank] = RankReader(
                 data, loader, rank, self._seed, self._per_step // data.ranks, upcoming
@@ -263,29 +266,20 @@ class RankLoaders(Stream):
 class RankBatches(Batches):
     """The batches of a loader over `RankData`."""
 
-    def _open_stream(self) -> RankLoaders:
+    def _open_stream(self) -> InterleavedRanks:
         data: Any = self._loader.dataset
-        return RankLoaders(data, self._seed, self._upcoming, self._per_step)
+        return InterleavedRanks(data, self._seed, self._upcoming, self._per_step)
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
         return self.stream.size(epoch, needed)
 
     def identity(self) -> str:
-        data: Any = self._loader.dataset
-        return f"{type(data.own_loader).__name__} (of ranks)"
-
-    def contents_of_objects(self) -> str:
-        """Return the digest of rank 0's first batch. It differs if the script keeps its rank in a variable."""
+        """Return the digest of rank 0's first batch. It differs between workers if the script has stored its rank."""
         data: Any = self._loader.dataset
         return data.digest
 
     def digest_of_beginning(self, epoch: int) -> str:
-        return self.contents_of_objects()
+        return self.identity()
 
     def resume(self, state: Any) -> None:
         self.stream.resume(state.get("stream"))
-
-
-def reader_for(loader: Any) -> Callable[..., Batches]:
-    """Return the class that reads a loop's loader."""
-    return RankBatches if isinstance(getattr(loader, "dataset", None), RankData) else Batches

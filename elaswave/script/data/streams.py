@@ -5,6 +5,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -43,6 +44,8 @@ UNREAD_STATE: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samp
 """State of data that has not been read yet."""
 ENDED = "ended"  # in place of the state of a lane that doesn't start over
 NO_BATCH: Any = object()  # stands for a missing batch
+AsRank = Callable[[int], AbstractContextManager[Any]]
+"""A function that returns, for a batch's number, the context in which the script sees the rank that gets the batch."""
 Upcoming = Callable[[BatchPosition], Iterator[BatchPosition]]
 """A function that yields the batches that this worker will need after a given one, as far as they are known."""
 

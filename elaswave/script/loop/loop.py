@@ -30,7 +30,8 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
 from elaswave.script.data.generators import OwnGenerators, script_variables
-from elaswave.script.data.rank_loaders import reader_for
+from elaswave.script.data.rank_data import rank_data_of
+from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints, state
@@ -439,9 +440,10 @@ class Loop:
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
         self.kernels.begin_loop()
-        self.script.begin(loader)
+        is_of_ranks = rank_data_of(loader) is not None
+        self.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
         as_rank = self.corrections.as_rank if loader is self.corrections.loader else nullcontext
-        self.batches = reader_for(loader)(
+        self.batches = (RankBatches if is_of_ranks else Batches)(
             loader,
             self.data_seed,
             self._coming_batches,

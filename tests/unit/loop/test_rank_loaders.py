@@ -12,7 +12,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from elaswave.errors import NotElastic
 from elaswave.script.data import rank_loaders
 from elaswave.script.data.rank_data import RankData
-from elaswave.script.data.rank_loaders import RankLoaders, compared
+from elaswave.script.data.rank_loaders import InterleavedRanks, compared
 
 RANKS = 3
 seen = SimpleNamespace(rank=None, rows=[])
@@ -31,7 +31,7 @@ def loaders_of(make, own_rank=0, repeats=False):
     options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, "repeats": repeats}
     data = compared(RankData(ranks=RANKS, own_loader=own, own_rank=own_rank, make=make, **options))
     seen.rows = []
-    return RankLoaders(data, 7, lambda _: iter(()), RANKS), own
+    return InterleavedRanks(data, 7, lambda _: iter(()), RANKS), own
 
 
 def take(loaders, step, rank):

@@ -24,6 +24,7 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
+from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
@@ -32,6 +33,7 @@ from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data import bookmark
+from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
 from elaswave.script.loop.idle import batches_of
@@ -154,6 +156,7 @@ class BatchwiseTraining:
         self._divides_loss = divides_loss
         self._fallback_seed = fallback_seed
         self.modules: list[torch.nn.Module] = []
+        self.reading = RankReading(job, self.modules)
         self.held = list[Any]()
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
@@ -212,7 +215,10 @@ class BatchwiseTraining:
     def rounds_of(self, loader: DataLoader) -> int:
         """Return how many batches each worker has in an epoch, at the job's initial size."""
         workers = self.data_ranks
-        return data_parallel.rounds_in(self._epoch_limit(loader, workers) or len(loader), workers)
+        batches = len(loader)
+        if (data := rank_data_of(self.reading.for_job(loader))) is not None:
+            return data.length or batches
+        return data_parallel.rounds_in(self._epoch_limit(loader, workers) or batches, workers)
 
     @property
     def loss_factor(self) -> float:
@@ -311,13 +317,14 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return (step.batches.start + (loop.assignment.current if loop.status.is_computing else 0)) // self.data_ranks
 
-    def _epoch_batches(self, loader: DataLoader, number: int, skipped: int) -> Epoch:
+    def _epoch_batches(self, of_script: DataLoader, number: int, skipped: int) -> Epoch:
         """Yield this worker's batches of the next epoch, or of the rest of the epoch of a loaded checkpoint.
 
         Each epoch is one loop of `Job.steps`. `number` and `skipped` are as for `batches`.
         """
         job = self.job
         workers = self.data_ranks
+        loader = self.reading.for_job(of_script)
         saved = self._resumed_state
         self._resumed_state = None
         loop = loop_for_kept_models(job)
@@ -344,11 +351,11 @@ class BatchwiseTraining:
         loader_epoch = self.loader_epochs.begin_training(number, epoch, skips_batches=skipped > 0)
         dealt = self.dealt_out(loader, workers)
         is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
-        others = [other for other in self.loaders if other.loader is not loader]
+        others = [other for other in self.loaders if other.loader is not of_script]
         loop.corrections = corrections.Corrections(
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
-            changes=self._changes_for(loader, limit),
+            changes=self._changes_for(of_script, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
             workers=launched.initial_workers(),
             evaluates=loop.engine.computes_alone and bool(others),
@@ -359,6 +366,7 @@ class BatchwiseTraining:
             reordered=None if dealt is None else lambda _: dealt,
             streams_of_ranks=self.streams_of_ranks(loader, workers),
             as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
+            loads_by_rank=self.reading.is_by_rank,
             ranks=workers if loop.engine.computes_alone else 0,
         )
         loop.carried_gradients.hide()
@@ -369,7 +377,7 @@ class BatchwiseTraining:
                 for self._step in steps:
                     yield from self._batches_of(self._step)
             if self._step is None:
-                yield from self._stand_in(loader)
+                yield from self._stand_in(of_script)
         finally:
             if self._step is not None and self._is_behind_batches:  # the script has left its loop
                 self._carry_gradients()
@@ -716,6 +724,7 @@ class BatchwiseTraining:
         self._resumed_state = state
         self._epochs_begun = state["epochs"]
         self.loader_epochs.resume(state)
+        self.reading.resume(state if state["step"] else None)
         self.is_resumed = True
         workers_now = self.data_ranks
         workers, accumulation = state.get("counted", (workers_now, self.accumulate))

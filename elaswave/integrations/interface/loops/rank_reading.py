@@ -1,0 +1,48 @@
+"""Decides whether the training data of Accelerate or Fabric sees its rank, and which loader the job then reads."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from torch import nn
+from torch.utils.data import DataLoader
+
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.job import Job
+
+REMEMBERED_MAX = 4  # loaders whose ranks were compared; a script may make a new one for each epoch
+
+
+class RankReading:
+    """How the training loops of one `Accelerator` or `Fabric` read their loaders.
+
+    Attributes:
+        loader_of_job: the framework's rule; see `own_loaders.loader_of_job`.
+    """
+
+    def __init__(self, job: Job, models: Sequence[nn.Module]) -> None:
+        self._job = job
+        self._models = models
+        self._is_by_rank: bool | None = None
+        self.loader_of_job: Callable[[DataLoader], DataLoader] = lambda loader: loader
+        self._remembered = lru_cache(REMEMBERED_MAX)(self._apply_rule)
+
+    def _apply_rule(self, loader: DataLoader) -> DataLoader:
+        return self.loader_of_job(loader)
+
+    @property
+    def is_by_rank(self) -> bool:
+        """Whether the data sees its rank; see `Corrections.loads_by_rank`."""
+        if self._is_by_rank is None:
+            self.resume(None)
+        return bool(self._is_by_rank)
+
+    def resume(self, position: Mapping[str, Any] | None) -> None:
+        """Read as the run has done that has saved this position, if there is one."""
+        is_unedited = bool(launched.unedited_script)
+        self._is_by_rank = is_unedited and Runtime(self._job).may_load_by_rank(position, self._models)
+
+    def for_job(self, loader: DataLoader) -> DataLoader:
+        """Return the loader that the job reads in place of the script's."""
+        return self._remembered(loader) if self.is_by_rank else loader
