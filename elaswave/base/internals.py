@@ -51,6 +51,7 @@ TORCH_INTERNALS = Patch(
         "torch.utils._python_dispatch:TorchDispatchMode",
         "torch.utils.data._utils.fetch:_MapDatasetFetcher",
         "torch.utils.data._utils.worker:_worker_info",
+        "torch.utils.data.dataloader:DataLoader._iterator",
         "torch.distributed:ProcessGroup.{_allgather_base, _reduce_scatter_base, _start_coalescing, _end_coalescing}",
         "torch.distributed.checkpoint.filesystem:_StorageInfo",
     ),
@@ -206,7 +207,7 @@ TRAINER_INTERNALS = Patch(
         "transformers.trainer:Trainer.{_init_training_state, _inner_training_loop, _prepare_for_training, "
         "_finalize_training, _move_model_to_device, _evaluate, _maybe_log_save_evaluate, _clip_grad_norm, "
         "_get_grad_norm, _get_learning_rate, _track_num_input_tokens, _get_num_items_in_batch, _get_dataloader, "
-        "_save_checkpoint, _save, "
+        "_save_checkpoint, _save, _internal_call, "
         "_save_optimizer_and_scheduler, _load_from_checkpoint, _load_optimizer_and_scheduler, _load_best_model, "
         "_tr_loss, _total_loss_scalar, _globalstep_last_logged, _initial_num_input_tokens_seen, _train_batch_size}",
         "transformers.training_args:TrainingArguments._n_gpu",

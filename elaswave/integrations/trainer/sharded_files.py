@@ -47,6 +47,7 @@ class ShardedFiles:
 
     Attributes:
         is_writing: whether this is the main worker, and is within `write`.
+        is_for_checkpoint: whether this is within `for_checkpoint`.
         check_frozen: checks that the frozen weights are those of the loaded checkpoint; see `state_files.load_shards`.
     """
 
@@ -55,7 +56,7 @@ class ShardedFiles:
         self._job = job
         self._sharding = sharding
         self.is_writing = False
-        self._is_for_checkpoint = False
+        self.is_for_checkpoint = False
         self.check_frozen: Callable[[], None] = lambda: None
         if not sharding.stays_whole:
             prepare_exports(trainer.model, job)
@@ -87,7 +88,7 @@ class ShardedFiles:
     def for_checkpoint(self) -> Iterator[None]:
         """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
         state_files.settle_saves(self.engine)
-        with replaced(self, _is_for_checkpoint=True):
+        with replaced(self, is_for_checkpoint=True):
             yield
 
     @property
@@ -99,7 +100,7 @@ class ShardedFiles:
 
     def save_model(self, write: Callable[[], None], folder: str) -> None:
         """Save the finished model with its unsharded weights; within `for_checkpoint`, as a checkpoint has it."""
-        if self._is_for_checkpoint:
+        if self.is_for_checkpoint:
             self._write_on_main(write, has_weights=self._are_weights_wanted or has_adapters(self._trainer.model))
             return
         if self._sharding.stays_whole:

@@ -8,6 +8,8 @@ from elaswave.script.loop.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "divides its data by rank": "divides by rank",
+    "its own `get_batch_samples`": "own get_batch_samples",
     "between accumulated batches": "between accumulated batches",
     "a save hook": "save hooks",
     "ignores the result": "reductions in place",
