@@ -570,26 +570,29 @@ class Elastic(_AnyTrainer):
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         """Save a checkpoint. A script's own way to save the model runs on every rank, and the rest on the main one."""
         self.store_flos()
-        if launched.unedited_script and overrides(self, "save_model", "_save"):
-            self.__save_model_on_all()
-            self.__save_on_main(model, trial, has_model=True)
-        else:
-            self.__save_on_main(model, trial)
+        has_own_way = bool(launched.unedited_script) and overrides(self, "save_model", "_save")
+        self.__save_on_main(model, trial, has_model=has_own_way and self.__save_model_on_all())
         leave_if_abandoned(self.__job)
 
-    def __save_model_on_all(self) -> None:
-        """Call `save_model` for a checkpoint on every worker, once that is marked as unfinished, and wait for all."""
+    def __save_model_on_all(self) -> bool:
+        """Call `save_model` for a checkpoint on every worker, once that is marked as unfinished, and wait for all.
+
+        Returns whether this worker can rely on the model's files if it writes the rest. One that has only become the
+        main worker since can't, unless the model is sharded: a failure then repeats the whole step.
+        """
         folder = self.__checkpoint_folder
         files = self.__sharded_files
         with nullcontext() if files is None else files.for_checkpoint():
-            if role.claim_main_task():
+            if is_main := role.claim_main_task():
                 self.__runtime.confirm_owner()
                 mark_as_being_written(folder)
+            self.__update_role()
             role.pass_barrier()
             self.save_model(str(folder), _internal_call=True)
         role.pass_barrier()
         self.__runtime.wait_for_workers()
         leave_if_abandoned(self.__job)
+        return is_main or files is not None
 
     def __replace_lost_checkpoint(self, model: Any, step: Step, trial: Any) -> None:
         """Save a checkpoint if a failure has interrupted the background write of the last one's shards.

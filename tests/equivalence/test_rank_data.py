@@ -71,3 +71,9 @@ def test_a_sharded_model_trains_the_same_through_a_kill(framework, case, tmp_pat
     sharded = run(tmp_path / "healthy", framework, case, SHARDED="1")
     assert run(tmp_path / "killed", framework, case, {case: 1}, SHARDED="1") == sharded
     assert is_close(sharded[case], run(tmp_path / "stock", framework, case)[case])
+
+
+@pytest.mark.slow
+def test_a_checkpoint_has_its_model_although_the_main_worker_has_died_in_the_scripts_save_model(tmp_path):
+    run(tmp_path, "trainer", "sampling", {"saving": 0})
+    assert len([*tmp_path.glob("sampling/checkpoint-*/model.safetensors")]) == 2

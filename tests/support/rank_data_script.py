@@ -108,7 +108,10 @@ def with_trainer(case):
             return super().compute_loss(model, inputs | {"x": inputs["x"] - self.offset}, *rest, **more)
 
         def save_model(self, output_dir=None, _internal_call=False):
-            super().save_model(output_dir, _internal_call)
+            if self.state.is_world_process_zero or IS_SHARDED:
+                if "saving" in KILLS:
+                    die_once("saving", 2)
+                super().save_model(output_dir, _internal_call)
             ranks = self.accelerator.gather(torch.tensor(self.args.process_index)).tolist()
             Path(output_dir).mkdir(parents=True, exist_ok=True)
             Path(output_dir, f"rank-{self.args.process_index}.json").write_text(json.dumps(ranks))
