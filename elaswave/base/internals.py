@@ -207,7 +207,7 @@ TRAINER_INTERNALS = Patch(
         "transformers.trainer:Trainer.{_init_training_state, _inner_training_loop, _prepare_for_training, "
         "_finalize_training, _move_model_to_device, _evaluate, _maybe_log_save_evaluate, _clip_grad_norm, "
         "_get_grad_norm, _get_learning_rate, _track_num_input_tokens, _get_num_items_in_batch, _get_dataloader, "
-        "_save_checkpoint, _save, _internal_call, "
+        "_save_checkpoint, _save, "
         "_save_optimizer_and_scheduler, _load_from_checkpoint, _load_optimizer_and_scheduler, _load_best_model, "
         "_tr_loss, _total_loss_scalar, _globalstep_last_logged, _initial_num_input_tokens_seen, _train_batch_size}",
         "transformers.training_args:TrainingArguments._n_gpu",
