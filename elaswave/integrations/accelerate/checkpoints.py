@@ -47,7 +47,9 @@ def final_folder(project: ProjectConfiguration, output_dir: str | None) -> Path:
 
 
 @contextmanager
-def writing(project: ProjectConfiguration, final: Path, *, has_hooks: bool = False, is_repeated: bool = False) -> Iterator[Path]:
+def writing(
+    project: ProjectConfiguration, final: Path, *, has_hooks: bool = False, is_repeated: bool = False
+) -> Iterator[Path]:
     """Yield a staging folder for Accelerate to write to, and then publish it as the checkpoint `final`.
 
     Checkpoints beyond `total_limit` are deleted only after that; Accelerate would delete them before it writes.
