@@ -174,7 +174,6 @@ ACCELERATE_INTERNALS = Patch(
 
 ACCELERATOR_INTERNALS = Patch(
     name="accelerator-internals",
-    replaces=("accelerate.data_loader:skip_first_batches",),
     reads=(
         "accelerate.state:GradientState.{_add_dataloader, _remove_dataloader}",
         "accelerate.accelerator:Accelerator.{_models, _optimizers, _schedulers}",

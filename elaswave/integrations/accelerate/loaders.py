@@ -10,10 +10,19 @@ from accelerate import data_loader as stock
 from accelerate.state import GradientState
 from torch.utils.data import DataLoader
 
+from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.launch.worker.import_hooks import replace_everywhere
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
+
+SKIPPED_BATCHES = Patch(
+    name="skipped-batches",
+    replaces=("accelerate.data_loader:skip_first_batches",),
+    reason="The loader that this function makes of a prepared one must get its batches from the job, too.",
+    tested="accelerate",
+    switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
+)
 
 CHANGED_LATE = (
     "has no effect, as the job loads from the loader that `prepare` was given",
@@ -159,6 +168,7 @@ def _as_active_loader(loader: ElasticIteration) -> Iterator[None]:
 
 def keep_iteration_when_skipping() -> None:
     """Wrap Accelerate's `skip_first_batches`, which makes a loader of its own class out of any prepared one."""
+    SKIPPED_BATCHES.check()
     skip = stock.skip_first_batches
 
     @wraps(skip)
