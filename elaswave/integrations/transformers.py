@@ -590,7 +590,7 @@ class Elastic(_AnyTrainer):
             role.pass_barrier()
             self.save_model(str(folder), _internal_call=True)
         role.pass_barrier()
-        self.__runtime.wait_for_workers()
+        world.wait_for_workers()
         leave_if_abandoned(self.__job)
         return is_main or files is not None
 

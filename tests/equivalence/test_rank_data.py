@@ -37,7 +37,7 @@ def run(folder, framework, cases=None, kills=None, **variables):
     return results
 
 
-@pytest.fixture(scope="module", params=CASES)
+@pytest.fixture(scope="module", params=["trainer", "lightning", pytest.param("fabric", marks=pytest.mark.slow)])
 def healthy(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("healthy")
     return request.param, folder, run(folder, request.param)

@@ -16,8 +16,9 @@ from torch.distributed import distributed_c10d as c10d
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.reductions import reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
-from elaswave.integrations.interface.world import Place, World, reduced, reduction_of
+from elaswave.integrations.interface.world import Place, World
 from elaswave.links.process_group import completed_work
 
 RANK_GROUP = Patch(

@@ -12,7 +12,6 @@ from elaswave.core.folder_trial import Place
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ElasWaveError, PeerLost
-from elaswave.integrations.interface.exchange import barrier_in_training
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
@@ -233,10 +232,6 @@ class Runtime:
         with loop.replay.unrecorded():
             yield
         loop.status.num_evaluations = evaluations_before
-
-    def wait_for_workers(self) -> None:
-        """Wait, outside of batches, for all workers that have not failed."""
-        barrier_in_training(self._loop)
 
     def leave_loop(self) -> None:
         """Close the loop when the framework has stopped, although the job has offered a further step."""

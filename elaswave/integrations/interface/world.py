@@ -14,21 +14,27 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import Enum, auto
-from functools import partial, reduce
-from types import FrameType
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
-from torch.distributed import ReduceOp
 from torch.utils._pytree import tree_map
 from torch.utils.data import get_worker_info
 
-from elaswave.base import lightning_names
 from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, last_task, model_parallel
+from elaswave.integrations.interface.callers import (
+    calling_frame,
+    describe_call,
+    is_framework,
+    is_of_group,
+    is_relay,
+    relays_barrier,
+)
+from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
@@ -38,21 +44,7 @@ from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.variables.objects import is_of_script
 
-# These pass a script's collective on.
-RELAYS = ("elaswave", "accelerate", *lightning_names.PACKAGES, "lightning_utilities", "torch")
-RELAYS += ("typing_extensions", "warnings")  # they wrap torch's deprecated functions
-REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
-    "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
-    "mean": lambda stacked: stacked.sum(0) / len(stacked),
-    "max": lambda stacked: stacked.amax(0),
-    "min": lambda stacked: stacked.amin(0),
-    "product": lambda stacked: stacked.prod(0, dtype=stacked.dtype),
-    "band": partial(reduce, torch.bitwise_and),
-    "bor": partial(reduce, torch.bitwise_or),
-    "bxor": partial(reduce, torch.bitwise_xor),
-}
 METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
 OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}  # arguments that collectives so named overwrite
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
@@ -479,7 +471,7 @@ class World:
         if not self._is_with_others:
             return is_last
         loop = self._loop
-        call = _describe_call("is_last_process", calling_frame())
+        call = describe_call("is_last_process", calling_frame())
         if loop is None and (stay := self.stay) is not None and stay.has_state:
             last_id = last_task.last_worker(stay.worker_ids, stay.successors[0])
             if last_task.has_failed(last_id, stay.client.newest_view):
@@ -570,8 +562,8 @@ class World:
         """
         loop = self._loop
         self.num_barriers += not self._skips_barriers
-        caller = successor.find_caller(1, _is_of_group)
-        if caller is None or _is_framework(caller) or self._skips_barriers or main_tasks.is_alone:
+        caller = successor.find_caller(1, is_of_group)
+        if caller is None or is_framework(caller) or self._skips_barriers or main_tasks.is_alone:
             self.framework_barrier()
         elif self._imitated is not None:
             self._imitated.gather("barrier", None)
@@ -600,8 +592,8 @@ class World:
         """
         if self._skips_barriers:
             return
-        caller = successor.find_caller(1, _relays_barrier)
-        is_of_script = not name if caller is None else not _is_framework(caller)
+        caller = successor.find_caller(1, relays_barrier)
+        is_of_script = not name if caller is None else not is_framework(caller)
         if name and not is_of_script:
             self._role.pass_barrier()
         elif not self._pass_barrier() and is_of_script:
@@ -687,9 +679,9 @@ class World:
         if self._imitated is not None:
             return self._imitated.gather(name, value)
         caller = calling_frame()
-        call = _describe_call(name, caller)
+        call = describe_call(name, caller)
         if place is Place.BATCH:
-            return self._in_batch(call, value, is_of_script=caller is None or not _is_framework(caller))
+            return self._in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
         rank = self.rank
         values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
         if source is not None and (source in values or not values):
@@ -751,9 +743,9 @@ class World:
         """
         loop = self._loop
         caller = calling_frame()
-        if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and _is_framework(caller)):
+        if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and is_framework(caller)):
             return
-        frame = successor.find_caller(1, lambda frame: _is_relay(frame) or successor.package_of(frame) in METRICS)
+        frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
         is_of_metric = frame is not caller
         num_outputs = 0 if is_of_metric else next((n for name, n in OUTPUTS.items() if call.startswith(name)), 0)
         steering = loop.ranks.steering
@@ -812,71 +804,6 @@ def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches:
         if batch is NO_BATCH:
             return
         yield batch
-
-
-def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.Tensor:
-    """Reduce the tensors of the ranks in their order, for the collective `name`; see `reduction_of`."""
-    if reduction not in REDUCTIONS:
-        remedy = f"use one of {', '.join(REDUCTIONS)}"
-        raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
-    return REDUCTIONS[reduction](torch.stack([*parts]))
-
-
-def reduction_of(operation: Any) -> str:
-    """Return the key in `REDUCTIONS` for a `ReduceOp`, a function such as `torch.sum`, or a name such as "avg"."""
-    if isinstance(operation, ReduceOp | ReduceOp.RedOpType):
-        operation = next(name for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
-    name = str(getattr(operation, "__name__", operation or "sum")).lower()
-    return "mean" if name == "avg" else name
-
-
-def is_script_calling() -> bool:
-    """Return whether the calling function was called by the script or its libraries, and not by a framework.
-
-    Returns false if no frame may be read.
-    """
-    caller = successor.find_caller(2)
-    return caller is not None and not _is_framework(caller)
-
-
-def is_script_reading(name: str) -> bool:
-    """Return whether the calling function was called by the script's own code, and not by any library.
-
-    The script may also call through functions with this `name`. Returns false if no frame may be read.
-    """
-    caller = successor.find_caller(2, lambda frame: frame.f_code.co_name == name)
-    if caller is None or successor.package_of(caller) in (*successor.FRAMEWORKS, "peft"):
-        return False
-    return is_of_script(caller.f_globals.get("__name__", ""))
-
-
-def _is_framework(frame: FrameType) -> bool:
-    return successor.package_of(frame) in (*successor.FRAMEWORKS, "torch")
-
-
-def calling_frame() -> FrameType | None:
-    """Return the frame in which the script has called its framework; None if no frame may be read."""
-    caller = successor.find_caller(1, _is_relay)
-    return None if caller is None or _is_relay(caller) else caller
-
-
-def _describe_call(name: str, caller: FrameType | None) -> str:
-    return name if caller is None else f"{name} at {os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
-
-
-def _is_relay(frame: FrameType) -> bool:
-    return successor.package_of(frame) in RELAYS
-
-
-def _relays_barrier(frame: FrameType) -> bool:
-    """Return whether a frame is a library's barrier function, which only passes its caller's barrier on."""
-    return _is_of_group(frame) or (_is_relay(frame) and frame.f_code.co_name in ("barrier", "wait_for_everyone"))
-
-
-def _is_of_group(frame: FrameType) -> bool:
-    """Return whether a frame lies between a call of `torch.distributed.barrier` and the `World`."""
-    is_ours = successor.package_of(frame) == "elaswave" and frame.f_code.co_name.endswith("barrier")
-    return is_ours or frame.f_globals.get("__name__", "").startswith("torch.distributed.")
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:

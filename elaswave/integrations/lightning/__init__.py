@@ -23,8 +23,8 @@ from elaswave.base.internals import LIGHTNING_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.releases import check_releases
-from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import (
     Fabric,

@@ -25,6 +25,8 @@ from elaswave.integrations.lightning.package import (
     _update_dataloader,
 )
 from elaswave.integrations.trainer.attributes import mark_attributes
+from elaswave.script.data.order import length_of
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 SEVERAL_LOADERS = (
     "a step takes its batches from one",
@@ -61,7 +63,8 @@ def _gets_sampler(trainer: Any, loader: Any) -> bool:
 def of_present_rank(trainer: Any, given: Any) -> Any:
     """Return the loader that Lightning makes of the script's for the rank that the script sees."""
     if world.size > 1 and _gets_sampler(trainer, given):
-        with suppress(MisconfigurationException, TypeError):  # DDP refuses such a loader, but the job can read it
+        # The job also trains with loaders that Lightning can't divide, such as those of an endless sampler.
+        with suppress(MisconfigurationException, TypeError), restoring(GLOBAL_GENERATORS):
             options = given, True, trainer.overfit_batches, RunningStage.TRAINING
             sampler = _get_distributed_sampler(*options, num_replicas=world.size, rank=world.rank % world.size)
             return _update_dataloader(given, sampler, RunningStage.TRAINING)
@@ -79,5 +82,5 @@ def loader_for_job(trainer: Any, given: Any, hook: LoaderHook, limit: int | floa
 def _set_epoch(loader: Any, epoch: int, *, repeats: bool) -> None:
     """Tell a loader's samplers their epoch; and a stream its pass, if no hook of the script sees that begin."""
     _set_sampler_epoch(loader, epoch)
-    if repeats and has_stream(loader) and hasattr(loader.dataset, "set_epoch"):
+    if repeats and has_stream(loader) and length_of(loader) is None and hasattr(loader.dataset, "set_epoch"):
         loader.dataset.set_epoch(epoch)

@@ -16,7 +16,8 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role, world
-from elaswave.integrations.interface.world import Place, reduction_of
+from elaswave.integrations.interface.reductions import reduction_of
+from elaswave.integrations.interface.world import Place
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.loop import trackers

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import step_size
-from elaswave.integrations.interface.world import is_script_calling
+from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
 from elaswave.integrations.lightning.progress import Progress

@@ -22,11 +22,11 @@ from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
+from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.interface.world import is_script_calling
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.integrations.lightning.data import BatchOptions, Epoch, evaluating_for_all
 from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of

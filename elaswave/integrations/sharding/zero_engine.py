@@ -14,8 +14,8 @@ from torch import nn
 from elaswave.base.patches import Patch
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.callers import is_script_reading
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.world import is_script_reading
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 from elaswave.integrations.sharding.exports import write_whole_model
 from elaswave.integrations.sharding.variables import show_plugins

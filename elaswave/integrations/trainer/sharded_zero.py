@@ -12,7 +12,7 @@ from transformers.integrations import deepspeed as integration
 
 from elaswave.engines.deepspeed.config import ZeroConfig
 from elaswave.engines.sharded.master_weights import optimized
-from elaswave.integrations.interface.world import is_script_reading
+from elaswave.integrations.interface.callers import is_script_reading
 from elaswave.integrations.sharding.overflows import skip_overflows
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import show_plugins

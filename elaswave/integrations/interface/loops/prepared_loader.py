@@ -12,13 +12,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import exchange, launched
+from elaswave.integrations.interface.callers import calling_frame
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops import shares
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, Share, ShareOf
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.interface.loops.shares import Stage
-from elaswave.integrations.interface.world import calling_frame
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.data.batch_sizes import batch_size_of

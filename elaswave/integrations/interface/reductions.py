@@ -1,0 +1,37 @@
+"""The operations by which a collective reduces the tensors of the ranks."""
+
+from collections.abc import Callable, Sequence
+from functools import partial, reduce
+from typing import Any
+
+import torch
+from torch.distributed import ReduceOp
+
+from elaswave.errors import NotElastic
+
+REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+    "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
+    "mean": lambda stacked: stacked.sum(0) / len(stacked),
+    "max": lambda stacked: stacked.amax(0),
+    "min": lambda stacked: stacked.amin(0),
+    "product": lambda stacked: stacked.prod(0, dtype=stacked.dtype),
+    "band": partial(reduce, torch.bitwise_and),
+    "bor": partial(reduce, torch.bitwise_or),
+    "bxor": partial(reduce, torch.bitwise_xor),
+}
+
+
+def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.Tensor:
+    """Reduce the tensors of the ranks in their order, for the collective `name`; see `reduction_of`."""
+    if reduction not in REDUCTIONS:
+        remedy = f"use one of {', '.join(REDUCTIONS)}"
+        raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
+    return REDUCTIONS[reduction](torch.stack([*parts]))
+
+
+def reduction_of(operation: Any) -> str:
+    """Return the key in `REDUCTIONS` for a `ReduceOp`, a function such as `torch.sum`, or a name such as "avg"."""
+    if isinstance(operation, ReduceOp | ReduceOp.RedOpType):
+        operation = next(name for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
+    name = str(getattr(operation, "__name__", operation or "sum")).lower()
+    return "mean" if name == "avg" else name
