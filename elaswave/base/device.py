@@ -5,6 +5,7 @@ import ctypes
 import mmap
 import os
 import queue
+import resource
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -22,6 +23,7 @@ from elaswave.errors import ConfigError, NotElastic
 
 CPU = torch.device("cpu")
 HUGE_PAGE_BYTES = 2 << 20
+MADV_HUGEPAGE = 14  # some builds of Python lack the name
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 """Options of `mallopt`, https://man7.org/linux/man-pages/man3/mallopt.3.html"""
@@ -79,11 +81,36 @@ def retain_freed_memory() -> None:
 
     Otherwise new pages take up to a tenth of a small model's step. Call this after the first step, which needed more.
     """
-    environment = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
-    if _MALLOPT is not None and not any(name in environment for name in ("trim_threshold", "mmap_threshold")):
+    if _stop_trimming():
         release_freed_memory()
-        _MALLOPT(M_TRIM_THRESHOLD, -1)
-        _MALLOPT(M_MMAP_THRESHOLD, MMAP_BYTES)
+
+
+def _stop_trimming() -> bool:
+    """Tell glibc's allocator to keep freed memory; return False without glibc, or if the user has tuned that."""
+    environment = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
+    if _MALLOPT is None or any(name in environment for name in ("trim_threshold", "mmap_threshold")):
+        return False
+    _MALLOPT(M_TRIM_THRESHOLD, -1)
+    _MALLOPT(M_MMAP_THRESHOLD, MMAP_BYTES)
+    return True
+
+
+def reserve_heap(num_bytes: int) -> None:
+    """Prepare the heap to grow quickly by so many bytes: on huge pages, and without giving any back in between.
+
+    This takes only addresses, and not even those if they are limited.
+    """
+    piece_bytes = MMAP_BYTES - HUGE_PAGE_BYTES  # larger ones don't come from the heap
+    limits = {resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
+    if num_bytes < piece_bytes or limits != {resource.RLIM_INFINITY} or not _stop_trimming():
+        return
+    libc = ctypes.CDLL(None)
+    libc.malloc.restype = ctypes.c_void_p
+    pieces = [libc.malloc(ctypes.c_size_t(piece_bytes)) for _ in range(num_bytes // piece_bytes)]
+    for address in filter(None, pieces):
+        offset = address % mmap.PAGESIZE
+        libc.madvise(ctypes.c_void_p(address - offset), ctypes.c_size_t(offset + piece_bytes), MADV_HUGEPAGE)
+        libc.free(ctypes.c_void_p(address))
 
 
 _MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it

@@ -135,7 +135,7 @@ FSDP_INTERNALS = Patch(
         "_lazy_init, _state_ctx}",
         "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPStateContext.all_states",
         "torch.distributed.fsdp._fully_shard._fsdp_param_group:FSDPParamGroup.{_init_mp_dtypes, _to_sharded, "
-        "_all_gather_comm, _reduce_scatter_comm, _all_reduce_hook}",
+        "_to_unsharded, _all_gather_result, _all_gather_comm, _reduce_scatter_comm, _all_reduce_hook}",
         "torch.distributed.fsdp._fully_shard._fsdp_param:FSDPParam.{_orig_size, _sharding_spec, _sharded_param_data, "
         "_sharded_local_tensor, _unsharded_param, _unsharded_dtensor_spec}",
     ),

@@ -1,4 +1,4 @@
-"""A new worker's first step is checked by one more batch, and no bit changes."""
+"""A new worker's first step is checked by one more batch or by the sums of an interrupted step, and no bit changes."""
 
 import re
 from collections.abc import Iterator
@@ -32,9 +32,12 @@ def alone(habit: str, *, is_sharded: bool) -> set[str]:
     return {*BITS.findall(done.stdout)}
 
 
-def train(starter: Starter, folder: Path, habit: str, **variables: str) -> tuple[History, dict[int, int]]:
+def train(
+    starter: Starter, folder: Path, habit: str, part: str = "forward", **variables: str
+) -> tuple[History, dict[int, int]]:
     """Kills a worker in step 5, and checks the bits; returns how many batches were computed for each step."""
-    faults = fault([2], "forward", 5)
+    faults = "" if part == "update" else fault([2], part, 5)
+    variables.setdefault("DIE", f"{part} 5")
     variables["MARKS"] = str(folder)
     with MiniJob(starter, folder, workers=4, script=[SCRIPT, habit], faults=faults, variables=variables) as job:
         history = job.wait(200)
@@ -60,6 +63,23 @@ def test_in_the_interrupted_step_of_a_sharded_model(sharding, starter, tmp_path)
     assert (tmp_path / "workers.log").read_text().count("extra batch of step 5") == 1
     assert batches[6] == BATCHES
     assert compared_in(history, 5) == {1}
+
+
+@slow
+@pytest.mark.parametrize(
+    ("habit", "part", "sharding"),
+    [("plain", "reduce", "shards"), ("norm", "update", "shards"), ("prefetches", "update", "replicas")],
+)
+def test_after_the_first_round_the_repeated_step_is_the_check(habit, part, sharding, starter, tmp_path):
+    history, batches = train(starter, tmp_path, habit, part, SHARDED=sharding, SWAPS="60")
+    assert (batches[5], batches[6]) == (2 * BATCHES, BATCHES)
+    assert compared_in(history, 5) == {1}
+
+
+@pytest.mark.parametrize(("habit", "part"), [("one-element", "update"), pytest.param("stale", "reduce", marks=slow)])
+def test_a_standby_that_repeats_a_step_with_other_gradients_leaves_in_that_step(habit, part, starter, tmp_path):
+    with pytest.raises(BenchError, match=r"has other gradients than the others in step 5"):
+        train(starter, tmp_path, habit, part, SHARDED="shards", SWAPS="60")
 
 
 @slow

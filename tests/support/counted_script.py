@@ -15,6 +15,14 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 
+
+def spoil_own_shard(gradient):
+    """Change one element in the shard of rank 2, of which no survivor has had the sums."""
+    spoiled = gradient.clone()
+    spoiled.chunk(4)[2][0, 0] += 1e-6
+    return spoiled
+
+
 habit, *settings = sys.argv[1:]
 torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randint(0, WORDS, (64, LENGTH + 1))), 4, shuffle=True)
@@ -42,8 +50,14 @@ with ew.join(ew.load_config(None, settings)) as job:
             scale = 1.01 if habit == "stale" and "IS_REPLACEMENT" in os.environ else 1.0
             if habit == "norm":
                 scale = torch.nn.utils.get_total_norm([*model.blocks[0].parameters()]).item()
-            (loss_of(model, ids) * scale).backward()
+            loss = loss_of(model, ids) * scale
+            if habit == "one-element" and "IS_REPLACEMENT" in os.environ:
+                weight = next(weight for weight in job.member.engine.parameters_of_backward() if weight.ndim == 2)
+                weight.register_hook(spoil_own_shard)
+            loss.backward()
         optimizer.step()
+        if job.rank == 2 and not loop.is_catching_up:
+            die("update", step.number)
         if step.number == 5 and "SWAPS" not in os.environ and "MARKS" in os.environ:
             await_members(job, 4)
     sys.stdout.write(f"bits {bits(model, optimizer)}\n")

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support import warm
 
 from elaswave.base.device import allocate, release_freed_memory
 
@@ -24,6 +25,31 @@ def test_memory_below_what_is_still_used_is_given_back():
     before = own_bytes()
     release_freed_memory()
     assert before - own_bytes() > PIECES * PIECE_BYTES / 2
+
+
+RESERVES = """
+import resource
+from elaswave.base.device import reserve_heap
+
+def count_faults(work):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    work()
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+def fill():
+    return [bytearray(b"x") * (8 << 20) for _ in range(12)]
+
+assert count_faults(lambda: reserve_heap(256 << 20)) < 1000
+fill()
+assert count_faults(fill) < 1000
+"""
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="only glibc's heap is tuned")
+def test_a_reserved_heap_gets_each_page_once_and_only_when_it_is_used(tmp_path: Path):
+    (script := tmp_path / "reserves.py").write_text(RESERVES)
+    done = warm.run([str(script)], 100)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("num_elements", [3, 1 << 20])

@@ -24,7 +24,9 @@ from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import memory_check, torch_fsdp, torch_patches
 from elaswave.engines.sharded.ahead import RunAhead
+from elaswave.engines.sharded.block_buffers import BlockBuffers
 from elaswave.engines.sharded.checkpoints import RowSaver
+from elaswave.engines.sharded.first_round import FirstRound
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block, refuse_global_batch
@@ -98,6 +100,8 @@ class ShardedEngine(LoopEngine):
         self.ahead = RunAhead(self)
         self.neighbours = Neighbours(self)
         self.swap = Swap(self)
+        self.block_buffers = BlockBuffers()
+        self.first_round = FirstRound(self)
         self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
         self.vacancy = Vacancy(self)
@@ -182,6 +186,7 @@ class ShardedEngine(LoopEngine):
         self.whole_weights.close()
         self.mixed_gradients.close()
         self.gradients.close()
+        self.block_buffers.close()
         self.rows.snapshots.memory.release()
         super().close()
 
@@ -349,10 +354,12 @@ class ShardedEngine(LoopEngine):
 
     def _take_over(self, module: Any, unit: Unit, name: str) -> None:
         """Route the gathers and reductions of an FSDP2 unit through this engine."""
-        reduce = Reduce(unit, partial(self._add_gradients, name))
+        reduce = Reduce(unit, partial(self._add_gradients, name), self.block_buffers, self.is_batch_worthless)
         if self.syncs_within_batch.isdisjoint(unit.modules):
             torch_fsdp.reduce_each_batch(unit)
-            if self.member.is_exact and unit.device != CPU:
+            if unit.device == CPU:
+                torch_fsdp.skip_gathers(unit, self.is_batch_worthless)
+            elif self.member.is_exact:
                 torch_fsdp.pack_gradients_unwidened(unit)
         else:
             torch_fsdp.accumulate_within_batch(unit)
@@ -396,9 +403,11 @@ class ShardedEngine(LoopEngine):
         return [*gathered, *(parameter for parameter in self.kept.parameters() if not self.kept.is_sharded(parameter))]
 
     def before_batches(self) -> None:
+        self.block_buffers.open()
         self.mixed_gradients.before_batches()
         self.whole_weights.before_batches()
         self.swap.before_batches()
+        self.first_round.before_batches()
         self.served_check.before_batches()
         self.ahead.before_batches()
 
@@ -439,6 +448,7 @@ class ShardedEngine(LoopEngine):
         if self.has_lost_member:
             raise PeerLost(self.member.newest_epoch())
         self.served_check.after_batch()
+        self.first_round.after_batch()
 
     def pending_reads(self) -> list[PendingRead]:
         return self.ahead.pending_reads()
@@ -467,6 +477,8 @@ class ShardedEngine(LoopEngine):
     def after_batches(self, *, is_abandoned: bool = False) -> None:
         """Free the gathered weights after a loop over batches; an abandoned step gets zero gradients to go on with."""
         self.kept.reshard()
+        self.block_buffers.close()
+        self.first_round.after_batches()
         self.whole_weights.after_batches()
         self.headroom.note_peak()
         if is_abandoned and self.gradients.sharded_sums is not None:
@@ -539,6 +551,8 @@ class ShardedEngine(LoopEngine):
         loop.move_to(step.number, next_batch=step._next_batch)
         loop.ranks.sharded.capture_behind(step)
         began_s = self.member.recorder.clock.monotonic()
+        if self.member.device == CPU:  # there the shard is copied before the next message could tell of a failure
+            self.member.mesh.poll()
         self.copy_rows(f"has ended step {step.number}", may_travel=may_travel)
         took_s = self.member.recorder.clock.monotonic() - began_s
         loop.reports.snapshot_fields = {"snapshot_s": took_s, "snapshot_bytes": self.rows.snapshots.memory.num_bytes}
@@ -614,6 +628,10 @@ class ShardedEngine(LoopEngine):
             and not self.loop.is_catching_up
             and not self.member.has_finished
         )
+
+    def is_batch_worthless(self) -> bool:
+        """Return whether the script is in a batch that only runs its lines: in a replay, or after a failure."""
+        return not self.is_live and self.loop.status.open_batch is not None
 
     def group_along(self, axes: str) -> Group:
         """Return the group of the workers that differ from this one only along these axes of the `Grid`.
@@ -808,6 +826,7 @@ class ShardedEngine(LoopEngine):
         This waits until the copies to the host that were queued before the failure have ended.
         """
         self.neighbours.forget()
+        self.block_buffers.close()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.drop_totals()
         self.rows.snapshots.abort_transit()

@@ -24,6 +24,7 @@ from elaswave.base.device import CPU, PendingRead, Read, scratch, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.block_buffers import BlockBuffers
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import BatchGradients
 from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
@@ -442,17 +443,22 @@ class ShardedSums(Scaled):
 
     def _add_up(self, gradients: Iterable[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
         """Return the sum of the gradients that several workers have computed for this worker's shard, on the host."""
-        total = scratch(size, torch.int64 if self._is_exact else torch.float32).zero_()
+        total = scratch(size, torch.int64 if self._is_exact else torch.float32)
+        is_blank = self._is_exact and sum(stop - start for _, start, stop in columns) == size
+        if not is_blank:  # otherwise the first gradients write all of it, which saves a pass
+            total.zero_()
         numbers = [number for number, _, _ in columns]
         exponents = [*map(self._kernel_exponent, numbers)]
         targets = [total[start:stop] for _, start, stop in columns]
         for gradient in gradients:
             if self._is_exact:
                 pieces = [gradient[start:stop] for _, start, stop in columns]
-                self._magnitudes.add(numbers, add_exactly(pieces, targets, targets, exponents))
+                earlier = [None] * len(targets) if is_blank else targets
+                self._magnitudes.add(numbers, add_exactly(pieces, earlier, targets, exponents))
+                is_blank = False
             else:
                 total += gradient
-        return total
+        return total.zero_() if is_blank else total
 
     # -- when all batches are computed -------------------------------------------------------------------------
 
@@ -606,19 +612,39 @@ class MixedSums:
             sums.set_gradients(is_touched, magnitudes)
 
 
+class _Unread(torch.Tensor):
+    """A buffer for gradients that nobody reads. FSDP2 doesn't fill it, so it takes neither time nor pages."""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return None if str(func) == "fsdp.chunk_cat" else super().__torch_function__(func, types, args, kwargs)
+
+
 class Reduce(ReduceScatter):
     """Takes the place of FSDP2's reduction for one unit.
 
     The gradients go into the sums by `add`, which returns whether the script is kept from reading `.grad`. FSDP2 sets
-    that to the output, which so needs neither values nor a conversion.
+    that to the output, which so needs neither values nor a conversion. While `is_worthless`, `add` reads no gradients.
     """
 
-    def __init__(self, unit: Unit, add: Callable[[Unit, torch.Tensor], bool]) -> None:
+    def __init__(
+        self,
+        unit: Unit,
+        add: Callable[[Unit, torch.Tensor], bool],
+        buffers: BlockBuffers,
+        is_worthless: Callable[[], bool],
+    ) -> None:
         self._unit = unit
         self._add = add
+        self._buffers = buffers
+        self._is_worthless = is_worthless
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return scratch(int(size[0]), torch_fsdp.dtype_if_reduced(self._unit, size[0]) or dtype, device)
+        """Return an uninitialized buffer for the input or the output of a reduction."""
+        of_output = torch_fsdp.dtype_if_reduced(self._unit, size[0])
+        buffer = self._buffers.empty(int(size[0]), of_output or dtype, device)
+        is_input = of_output is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
+        return buffer.as_subclass(_Unread) if is_input and device == CPU and self._is_worthless() else buffer
 
     def __call__(
         self,

@@ -98,24 +98,31 @@ class Swap:
             self._step = None
 
     @property
+    def suits_job(self) -> bool:
+        """Whether standbys join the interrupted steps of a job like this; all workers find the same.
+
+        On an accelerator they don't, as they have no model yet. Model-parallel groups wait between two steps; see
+        `vacancy`.
+        """
+        rows = self._engine.rows
+        if self._member.device != CPU or self._engine.grid.partners > 1 or not rows.have_copies:
+            return False
+        return rows.committed().layout.size(0) >= SHARD_BYTES_MIN
+
+    @property
     def _is_worthwhile(self) -> bool:
         """Whether waiting for a standby within the interrupted step is possible and worth the time.
 
-        On an accelerator it is not, as a standby has no model yet. It is tried only once in a step, as the next standby
-        may fail, too.
+        It is tried only once in a step, as the next standby may fail, too.
         """
         member = self._member
-        rows = self._engine.rows
         if self._step is None or self._step.number == self._tried_in or self._was_too_slow:
             return False
-        if not (member.has_committed_step and rows.have_copies and member.device == CPU):
+        if not (member.has_committed_step and self.suits_job):
             return False
         if member.client.newest_view.successor is not None:  # it comes only when all wait between two steps
             return False
-        if self._engine.grid.partners > 1:  # they wait between two steps; see `vacancy`
-            return False
-        snapshot = rows.committed()
-        return snapshot.step + 1 == self._step.number and snapshot.layout.size(0) >= SHARD_BYTES_MIN
+        return self._engine.rows.committed().step + 1 == self._step.number
 
     def patience_s(self) -> float:
         """Return how many seconds to wait for the view that has the standby."""

@@ -318,6 +318,32 @@ def reduce_each_batch(unit: Unit) -> None:
     unit.__class__ = _AlwaysReduces
 
 
+class _SkipsGathers(_AlwaysReduces):
+    is_worthless: Callable[[], bool]
+
+    def unshard(self, *arguments: Any, **options: Any) -> None:
+        """Gather the weights; in a worthless batch, write this worker's rows straight into every shard's place."""
+        if not self.is_worthless() or self.is_unsharded or self._all_gather_result is not None:
+            return super().unshard(*arguments, **options)
+        for part in self.fsdp_params:
+            part.alloc_all_gather_outputs()
+            (whole,) = part.all_gather_outputs
+            rows = part._sharded_param_data.detach()
+            whole.data.view(-1, len(rows)).copy_(rows)  # by `data`, as autograd has saved the version for backward
+        return self._to_unsharded()
+
+
+def skip_gathers(unit: Unit, is_worthless: Callable[[], bool]) -> None:
+    """Let a unit do without FSDP2's buffer and its copies in batches whose gathers no other worker answers.
+
+    On a CPU these can take longer than the computation.
+    """
+    shards = [part._sharded_param_data for part in unit.fsdp_params]
+    if all(type(rows) is torch.Tensor and len(rows) for rows in shards):
+        unit.__class__ = _SkipsGathers
+        unit.is_worthless = is_worthless
+
+
 def _accumulates_apart(part: Any) -> bool:
     """Return whether an `FSDPParam` accumulates gradients in a field of its own, `unsharded_accumulated_grad`.
 

@@ -14,7 +14,6 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from elaswave.base.device import scratch
 from elaswave.base.kernels import in_torch, loops
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.torch_fsdp import AllGather, local_of
@@ -38,7 +37,7 @@ class Gather(AllGather):
         self._name = name
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return scratch(int(size[0]), dtype, device)
+        return self._engine.block_buffers.empty(int(size[0]), dtype, device)
 
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False

@@ -243,6 +243,7 @@ ENGINES = (LOOP, SHARDED, PIPELINE)
 BY_SIZE = (*ENGINES, TORCHFT_TUNED, RESTART)
 GOAL_MILLIONS = 100  # from this size on, the time lost has goals:
 SHARES_OF_TORCHFT = {SHARDED: 0.6, LOOP: 0.35, PIPELINE: 0.15}
+SHARDED_STEPS_LOST = 1.4
 WARM_MILLIONS = 100  # parameters times steps before a fault
 PAGE_WIDTH = 260  # characters in a line of mttr.html
 RECOVER_TIMEOUT_S = 120.0
@@ -353,13 +354,17 @@ def _ratios(above: Sequence[Row], below: Sequence[Row], metric: str) -> list[flo
 
 
 def _targets_by_size(case: str, contenders: Mapping[str, Sequence[Row]]) -> Iterator[Target]:
-    """Yield the targets for large models: each of our engines loses at most a set share of tuned torchft's time."""
+    """Yield the targets for large models: the time that our engines may lose, beside torchft's and in steps."""
     rival = figures(contenders.get(TORCHFT_TUNED, ())).get("lost_s")
     for name, rows in contenders.items():
         metrics = figures(rows)
         if rival and name in ENGINES and rows[0].millions >= GOAL_MILLIONS and "lost_s" in metrics:
             most_s = round(SHARES_OF_TORCHFT[name] * rival.median, 3)
             yield at_most(f"{name}, {case}: time lost, beside {TORCHFT_TUNED}, s", metrics["lost_s"], most_s)
+        if name == SHARDED and rows[0].millions >= GOAL_MILLIONS and "lost_s" in metrics:
+            costs = [row.outcome for row in rows if row.outcome is not None]
+            steps = [cost.lost_s / cost.healthy_step_s for cost in costs if cost.lost_s is not None]
+            yield at_most(f"{name}, {case}: time lost, in healthy steps", spread(steps), SHARDED_STEPS_LOST)
 
 
 def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:

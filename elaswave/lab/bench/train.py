@@ -158,7 +158,7 @@ def sharded_as_on_gpus(worker: Worker) -> None:
     from elaswave.engines.sharded.swap import Swap
 
     wait_for_local_rank()  # a standby has no GPU until then, and so can't shard its model
-    with patch.object(Swap, "_is_worthwhile", False), patch.object(ServedCheck, "_is_possible", lambda _: False):
+    with patch.object(Swap, "suits_job", False), patch.object(ServedCheck, "_is_possible", lambda _: False):
         loop(worker, sharded=True)
 
 

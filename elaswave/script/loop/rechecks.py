@@ -55,6 +55,7 @@ class Rechecks:
         self.checker: int | None = None
         self.is_hurried = False
         self._checks = NO_CHECKS
+        self._are_sums_same: bool | None = None  # None unless the pass relies on that
         self._step = 0  # of the last pass
         self._num_batches = 1
         self._results: dict[int, list[Digests]] = {}  # by batch
@@ -181,6 +182,7 @@ class Rechecks:
         self._num_batches = num_batches
         self._checks = self._checks_of(step, num_batches)
         self.checker = None
+        self._are_sums_same = None
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
             self._log = OperationLog(self.place_in_script)
@@ -191,6 +193,19 @@ class Rechecks:
             self.pending = [*map(Recheck, checks.values())]
         else:
             self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
+
+    def rely_on_sums(self) -> None:
+        """Drop the batch that would check a new worker, as the sums of an interrupted pass can tell the same.
+
+        The pass then counts only after `confirm_sums`. All workers call both.
+        """
+        self._checks = replace(self._checks, batches=())
+        self.pending = []
+        self.checker = None
+        self._are_sums_same = False
+
+    def confirm_sums(self) -> None:
+        self._are_sums_same = True
 
     def place_in_script(self) -> str:
         return _place_in_script(self._loop.script.frames())
@@ -290,6 +305,8 @@ class Rechecks:
         """
         loop = self._loop
         referee = self.referee
+        if self._are_sums_same is False:
+            return referee.force_checks(loop.workers, self._step)
         if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
             return None
         partners = loop.assignment.partners
@@ -349,6 +366,7 @@ class Rechecks:
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
         """Count the compared batches of a pass that all have agreed on, and postpone the checks that it has missed."""
+        self.num_compared += bool(self._are_sums_same)
         if any(reports):
             self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
             self._postpone_missed_checks(reports)

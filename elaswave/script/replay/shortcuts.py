@@ -14,6 +14,7 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.launch.worker.import_hooks import replace_everywhere
+from elaswave.script.kept import is_sharded
 
 REPLAY_SLEEP = Patch(
     name="replay-sleep",
@@ -75,6 +76,25 @@ def give_zero_gradients(parameters: Iterable[torch.Tensor]) -> None:
     for parameter in parameters:
         if parameter.requires_grad:
             parameter.grad = _zeros_like(parameter)
+
+
+def give_zero_moments(optimizer: torch.optim.Optimizer) -> bool:
+    """Give torch's plain Adam or AdamW of a sharded model the state of a first step; return False for any other.
+
+    The replayed gradients of such a model are zero. An unsharded one gains from a real step, which touches the memory
+    that the survivors' state is written to.
+    """
+    if type(optimizer) not in (torch.optim.Adam, torch.optim.AdamW) or optimizer.state:
+        return False
+    groups = optimizer.param_groups
+    stepped = [parameter for group in groups for parameter in group["params"] if parameter.grad is not None]
+    is_plain = not any(group.get(option) for group in groups for option in ("amsgrad", "fused", "capturable"))
+    if not (is_plain and stepped and all(map(is_sharded, stepped))):
+        return False
+    for parameter in stepped:
+        moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+        optimizer.state[parameter] = {"step": torch.ones((), dtype=torch.float32, device="cpu"), **moments}
+    return True
 
 
 def _zeros_like(tensor: torch.Tensor) -> torch.Tensor:

@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_map
 
+from elaswave.base.device import reserve_heap
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
+from elaswave.script.kept import is_sharded
 from elaswave.script.loop.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.step import Step
 
 NO_BATCH = object()
+GROWTH = 8  # the most that gradients, their sums and an optimizer usually add, as a multiple of the trained weights
 
 
 class ReplayedSteps:
@@ -175,6 +178,8 @@ class ReplayedSteps:
         loop.ranks.follow_journal(main_rank)
         loop.ranks.sharded.had_all = had_all_shards
         loop.move_to(number - 1)
+        if not (self._num_steps or loop.replay.is_resuming):
+            self._prepare_memory()
         self._num_steps += 1
         loop.member.replayed_size = size
         loop.batches.begin_epoch(epoch)
@@ -182,6 +187,13 @@ class ReplayedSteps:
         loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)
         loop.commit()
+
+    def _prepare_memory(self) -> None:
+        """Prepare a replacement's heap for its first steps, in which the others would wait for each new page."""
+        trained: list[Any] = [weight for weight in self._loop.kept.parameters() if weight.requires_grad]
+        with torch.no_grad():
+            local = [weight.to_local() if is_sharded(weight) else weight for weight in trained if weight.is_cpu]
+        reserve_heap(GROWTH * sum(weight.numel() * weight.itemsize for weight in local))
 
     def commit(self, step: "Step") -> None:
         """End a replayed step: take its commit from the journal, and move the loop behind it if it had a pass."""
@@ -272,12 +284,13 @@ class ReplayedSteps:
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Hide the gradients from an optimizer, so that its step does nothing in a replay.
 
-        Each optimizer steps once with gradients, so that it has a state that scripts may look at.
+        Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients.
         """
         self._loop.ranks.catch_up.before_update()
         if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_for_real:
             self._stepped_optimizers.add(id(optimizer))
-            return
+            if not shortcuts.give_zero_moments(optimizer):
+                return
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:

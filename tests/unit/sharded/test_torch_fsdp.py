@@ -16,10 +16,13 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from elaswave.engines.sharded import torch_fsdp, torch_patches
+from elaswave.engines.sharded.block_buffers import BlockBuffers
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
+from elaswave.engines.sharded.sums import Reduce
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.to_main import gather_to_main
+from elaswave.script.replay.shortcuts import give_zero_gradients, give_zero_moments
 from elaswave.state.states import ShardedLeaf
 
 PRIVATE = {
@@ -77,6 +80,42 @@ class Known(AllGather):
         found = torch.cat(parts)
         assert torch.equal(found.view(group.size(), -1)[group.rank()], input_tensor)
         output_tensor.copy_(found)
+
+
+def test_a_worthless_batch_runs_all_hooks_but_neither_gathers_nor_packs():
+    join(1, 2)
+    model = nn.Linear(3, 4, bias=False)
+    weights = model.weight.detach()[2:].repeat(2, 1)
+    fully_shard(model, reshard_after_forward=True)
+    ((_, unit),) = torch_fsdp.units_of([model])
+    gather = Mock(return_value=None, allocate=torch.zeros)
+    add = Mock(return_value=False)
+    reduce = Reduce(unit, add, Mock(BlockBuffers, empty=lambda size, *_: torch.full((size,), 7.0)), lambda: True)
+    torch_fsdp.take_collectives(unit, gather, reduce, reduce.alone)
+    model.unshard()
+    model.reshard()
+    torch_fsdp.skip_gathers(unit, lambda: True)
+    inputs = torch.randn(3, requires_grad=True)
+    model(inputs).sum().backward()
+    assert gather.call_count == 1
+    assert add.call_args.args[1].eq(7).all()
+    assert torch.allclose(inputs.grad, weights.sum(0))
+    assert not model.weight.grad.to_local().any()
+    torch_fsdp.leave_group()
+
+
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
+def test_a_replay_gives_adam_the_state_that_its_step_would(kind):
+    join(1, 2)
+    model = fully_shard(nn.Linear(3, 4))
+    give_zero_gradients([model.weight])
+    given, stepped = kind(model.parameters()), kind(model.parameters())
+    stepped.step()
+    assert give_zero_moments(given)
+    assert repr(given.state_dict()) == repr(stepped.state_dict())
+    assert not give_zero_moments(stepped)
+    assert not give_zero_moments(kind(model.parameters(), amsgrad=True))
+    torch_fsdp.leave_group()
 
 
 def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
