@@ -61,19 +61,27 @@ def test_one_added_barrier_fails_the_gate_in_every_window(warm: Starter, folder:
     ],
 )
 def test_a_figure_differs_when_it_leaves_its_room(figure: str, counted: int, differs: bool) -> None:
-    found = differences({"step": {figure: 10_000}}, {"step": {figure: counted}}, compares_calls=True)
+    found = differences({"step": {figure: 10_000}}, {"step": {figure: counted}}, has_same_releases=True)
     assert [*found] == [Difference("step", figure, 10_000, counted)] * differs
 
 
+def test_the_record_has_no_batch_for_the_survivors_of_a_sharded_swap_but_those_of_its_steps() -> None:
+    swap = counts.read_record()["sharded"]["counts"]["swap"]
+    assert {figure for figure in swap if figure.endswith("batches")} == {"batches", "recomputed_batches"}
+    assert swap["recomputed_batches"] == swap["batches"]
+
+
 def test_a_window_or_figure_that_comes_or_goes_differs() -> None:
-    found = differences({"join": {"rounds": 4}, "step": {}}, {"step": {"messages": 6}}, compares_calls=True)
+    found = differences({"join": {"rounds": 4}, "step": {}}, {"step": {"messages": 6}}, has_same_releases=True)
     assert [*map(str, found)] == ["join: rounds have fallen from 4 to 0", "step: messages have risen from 0 to 6"]
 
 
-def test_only_calls_are_left_out_on_other_releases(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_calls_and_touched_bytes_are_left_out_on_other_releases(monkeypatch: pytest.MonkeyPatch) -> None:
     recorded = counts.read_record()["loop"]
-    counted = {window: figures | {"calls": 0} for window, figures in recorded["counts"].items()}
+    counted = {
+        window: figures | {"calls": 0, "touched_bytes": 1 << 40} for window, figures in recorded["counts"].items()
+    }
     counted["step"]["rounds"] += 1
-    for changed, figures in ({}, {"calls", "rounds"}), ({"torch": "0.1"}, {"rounds"}):
+    for changed, figures in ({}, {"calls", "touched_bytes", "rounds"}), ({"torch": "0.1"}, {"rounds"}):
         monkeypatch.setattr(counts, "releases_for", lambda _, changed=changed: recorded["releases"] | changed)
         assert {difference.figure for difference in counts.differences_from_record("loop", counted)} == figures

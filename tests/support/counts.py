@@ -44,8 +44,11 @@ ROOM = {
     "note_bytes": Room(0.02, 256),
     # A few depend on what else is installed, or on whether a write has stalled.
     "calls": Room(0.02, 100),
+    # Which freed block serves the next tensor depends on when messages arrive.
+    "touched_bytes": Room(0.15, 16 << 20),
 }
 """All other figures must equal their record."""
+BY_RELEASE = ("calls", "touched_bytes")
 
 
 def make_starter() -> Starter:
@@ -104,7 +107,7 @@ def _launch_newcomers(job: CountedJob, cues: Path) -> None:
 
 
 def releases_for(case: str) -> dict[str, str]:
-    """Those on which the Python calls of a case depend."""
+    """Those on which the Python calls and the touched bytes of a case depend."""
     packages = ["torch", *["deepspeed"] * (case == "deepspeed")]
     # Without the build, such as `+cpu`: all have the same Python code.
     versions = {package: importlib.metadata.version(package).partition("+")[0] for package in packages}
@@ -131,17 +134,19 @@ class Difference(NamedTuple):
         return f"{self.window}: {self.figure} have {change} from {self.recorded:,} to {self.counted:,}"
 
 
-def differences(recorded: Counts, counted: Counts, *, compares_calls: bool) -> Iterator[Difference]:
+def differences(recorded: Counts, counted: Counts, *, has_same_releases: bool) -> Iterator[Difference]:
     """Yield the figures that have left their room; one that is missing is zero."""
     for window in sorted(recorded.keys() | counted.keys()):
         before, now = Counter(recorded.get(window)), Counter(counted.get(window))
         for figure in sorted(before.keys() | now.keys()):
             share, absolute = ROOM.get(figure, Room())
             room = share * before[figure] + absolute
-            if (compares_calls or figure != "calls") and not -2 * room <= now[figure] - before[figure] <= room:
+            if (has_same_releases or figure not in BY_RELEASE) and not -2 * room <= now[figure] - before[
+                figure
+            ] <= room:
                 yield Difference(window, figure, before[figure], now[figure])
 
 
 def differences_from_record(case: str, counted: Counts) -> list[Difference]:
     entry = read_record()[case]
-    return [*differences(entry["counts"], counted, compares_calls=entry["releases"] == releases_for(case))]
+    return [*differences(entry["counts"], counted, has_same_releases=entry["releases"] == releases_for(case))]

@@ -5,6 +5,7 @@ The workers stand still at one point of a step while the membership changes, and
 No decision depends on a measured time, and no patience runs out.
 """
 
+import ctypes
 import gc
 import os
 import signal
@@ -35,6 +36,7 @@ WANTS_WORKER, WANTS_STANDBY, HAS_STANDBY, HAS_LOSS = "wants-worker", "wants-stan
 """Files in that folder, by which the workers and the test cue each other."""
 PATIENCE_S = 150.0
 LOOK_S = 0.005
+PR_SET_THP_DISABLE = 41
 
 HEALTHY_STEP = 6  # steps 1, 2, 4 and 8 have further checks, and so has the one behind each
 LOST_IN, LOST_RANK = 7, 1
@@ -68,6 +70,7 @@ class Course:
 
     def install(self) -> None:
         _ignore_times()
+        ctypes.CDLL(None).prctl(PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))  # so a fault is one small page
         for name in [name for name in sys.modules if name.startswith("support.")]:
             del sys.modules[name]  # a loop would take them for a part of its script, and inspect them
         gc.disable()  # a collection calls finalizers, in whichever window it falls

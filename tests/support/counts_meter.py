@@ -1,11 +1,13 @@
-"""Counts what the main thread of a worker does: rounds, messages, bytes, batches and Python calls.
+"""Counts what the main thread of a worker does: rounds, messages, bytes, batches, new pages and Python calls.
 
 It looks on as Python's profile function, so the code that it counts is the product's own.
 """
 
 import json
 import re
+import resource
 import sys
+import traceback
 from collections import Counter
 from collections.abc import Collection
 from importlib import _bootstrap
@@ -18,6 +20,7 @@ from elaswave.engines.deepspeed.training import Training
 from elaswave.engines.layers.migration import Migration
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.pipeline.meter import Meter as LayerTimes
+from elaswave.engines.layers.rechecks import LayersRechecks
 from elaswave.faults.orders import Orders
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links import agreements, collectives
@@ -25,6 +28,8 @@ from elaswave.links.group import Group
 from elaswave.links.inbox import Inbox, Outbox, Receive
 from elaswave.links.mesh import Mesh
 from elaswave.run.events import Recorder, StepPart
+from elaswave.script.loop.once import Once
+from elaswave.script.loop.step import Step
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.variables import objects
 
@@ -52,6 +57,14 @@ UNCOUNTED = NOTES | _codes(
 )
 """The Python calls of these functions vary, and don't count. Their rounds, messages and bytes do."""
 
+CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_proof, LayersRechecks._compute)
+"""Their batches are computed only to be compared."""
+
+
+def _touched_bytes() -> int:
+    """Return the size of the pages that all threads have touched for the first time, or copied after a fork."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize()
+
 
 class Meter:
     """Writes a line for each window between `open` and `close`.
@@ -75,16 +88,19 @@ class Meter:
             Outbox.start.__code__: self._count_message,
             collectives.wait.__code__: self._count_wait,
             Member.reach.__code__: self._count_batch,
+            Once.begin_stand_in.__code__: self._count_stand_in,
             Recorder.emit.__code__: self._count_replay,
             recover.__code__: self._note_recovery,
         }
 
     def open(self, window: str) -> None:
         self.window = window
+        self._counts["touched_bytes"] = -_touched_bytes()
         sys.setprofile(self._on_event)
 
     def close(self) -> None:
         sys.setprofile(None)
+        self._counts["touched_bytes"] += _touched_bytes()
         by_function = Counter[str]()
         for code, calls in self._calls.items():
             by_function[f"{Path(code.co_filename).name}:{code.co_qualname}"] += calls
@@ -137,9 +153,16 @@ class Meter:
             self._counts["blocking_bytes"] += sum(len(receive.buffer) for receive in receives)
 
     def _count_batch(self, frame: FrameType) -> None:
-        if frame.f_locals["point"] is StepPart.FORWARD:
+        if frame.f_locals["point"] is not StepPart.FORWARD:
+            return
+        if any(caller.f_code in CHECKS for caller, _ in traceback.walk_stack(frame)):
+            self._counts["checking_batches"] += 1
+        else:
             is_recomputed = frame.f_locals["self"].step + 1 in self._lost_steps
             self._counts["recomputed_batches" if is_recomputed else "batches"] += 1
+
+    def _count_stand_in(self, _: FrameType) -> None:
+        self._counts["replayed_batches"] += 1
 
     def _count_replay(self, frame: FrameType) -> None:
         self._counts["replayed_steps"] += frame.f_locals["fields"].get("replayed", 0)

@@ -18,12 +18,13 @@ from elaswave.engines.selection import layers_of
 from elaswave.integrations.deepspeed import elastic
 from elaswave.lab.bench.paced import Blocks, Vectors
 
-WIDTH = 64
+WIDTH = 64  # of a pipeline's vectors, and of the inputs
+HIDDEN = 8192  # so that a copy of the weights takes more pages than Python's own objects do
 LAYERS = 4  # of a pipeline
 BATCHES = 12  # three workers and four share them evenly
 SETTINGS = (
-    # nothing that depends on measured times, or on chance
-    *("--planner.measure_steps=0", "--elasticity.hang_factor=0", "--elasticity.recheck=0"),
+    # nothing that depends on measured times, or on chance: new workers are checked, but no step is drawn
+    *("--planner.measure_steps=0", "--elasticity.hang_factor=0", "--elasticity.recheck=1e-12"),
     # `auto` depends on whether the kernel lets workers read each other's memory
     "--elasticity.transport=shm",
     *("--run.progress=false", "--checkpoint.save_last=false"),
@@ -32,7 +33,7 @@ SETTINGS = (
 
 def make_net() -> nn.Module:
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    return nn.Sequential(nn.Linear(WIDTH, HIDDEN), nn.Tanh(), nn.Linear(HIDDEN, WIDTH))
 
 
 def loss_of(net, inputs: torch.Tensor) -> torch.Tensor:
