@@ -19,14 +19,14 @@ class Module(lightning.LightningModule):
         self.layer = torch.nn.Linear(1, 1)
 
     def training_step(self, batch):
-        return self.layer(batch).sum()
+        return self.layer(batch["first"]).sum()
 
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
 trainer = lightning.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=1, barebones=True)
 try:
-    trainer.fit(Module(), Batches())
+    trainer.fit(Module(), {"first": Batches(), "second": Batches()})
 except Exception:
     os._exit(1)
 print(f"steps: {trainer.global_step};", flush=True)
