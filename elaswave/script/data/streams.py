@@ -482,18 +482,17 @@ class WholeStream(Stream):
 
     def has_batch(self, position: BatchPosition) -> bool:
         """Return whether the pass has a batch at this position. No other pass follows."""
-        epoch, number = position
         self._first_needed = min(self._first_needed, position)
-        if self._epoch != epoch:
-            self._open(epoch, number)
-        while self._batches_read <= number and not self._has_ended:
-            self._read_next(repeats=False)
-        return number < self._batches_read
+        return self._read_ahead(position, 1) > 0
 
     def num_left(self, position: BatchPosition, limit: int) -> int:
         """Return the number of batches to the end of this pass, up to `limit`. No other pass follows."""
-        epoch, number = position
         self._first_needed = position
+        return self._read_ahead(position, limit)
+
+    def _read_ahead(self, position: BatchPosition, limit: int) -> int:
+        """Read up to `limit` batches of this pass from a position on, and return how many it has."""
+        epoch, number = position
         if self._epoch != epoch:
             self._open(epoch, number)
         while self._batches_read < number + limit and not self._has_ended:
