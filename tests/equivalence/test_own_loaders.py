@@ -12,8 +12,6 @@ from support.torchrun_job import ROOT, TrainJob
 SCRIPT = str(ROOT / "tests/support/loaders_script.py")
 LOST = "under is_last_process at loaders_script.py"
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
@@ -37,7 +35,11 @@ def run(tmp_path_factory):
     return run_job
 
 
-@pytest.mark.parametrize("variables", [{"SAVES": "gathers"}, {"SAVES": "main", "STREAM": "1"}], ids=["all", "stream"])
+@pytest.mark.parametrize(
+    "variables",
+    [{"SAVES": "gathers"}, pytest.param({"SAVES": "main", "STREAM": "1"}, marks=pytest.mark.slow)],
+    ids=["all", "stream"],
+)
 def test_a_healthy_job_has_the_results_of_torchrun(variables, run):
     ours, output = run(**variables)
     stock, _ = run(is_stock=True, **variables)
@@ -47,13 +49,17 @@ def test_a_healthy_job_has_the_results_of_torchrun(variables, run):
 
 @pytest.mark.parametrize(
     ("saves", "kills", "spares"),
-    [("gathers", "split:1:0,batch:1:7,hook:0:13,hook:1:21", "0"), ("all", "hook:0:5,batch:0:8,hook:1:13", "1")],
+    [
+        ("gathers", "split:1:0,batch:1:7,hook:0:13,hook:1:21", "0"),
+        pytest.param("all", "hook:0:5,batch:0:8,hook:1:13", "1", marks=pytest.mark.slow),
+    ],
 )
 def test_kills_change_no_bit_and_lose_no_file(saves, kills, spares, run):
     killed, output = run(SAVES=saves, DIE=kills, ELASWAVE_SPARES=spares)
     assert killed == run(SAVES=saves)[0], output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kill", ["batch:1:7", "hook:0:13"])
 def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(kill, run):
     shrunk, output = run(restarts=0, SAVES="all", DIE=kill)
@@ -62,6 +68,7 @@ def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(k
         assert shrunk[key] == healthy[key], output
 
 
+@pytest.mark.slow
 def test_work_of_a_last_rank_that_fails_after_the_training_is_named(run):
     _, output = run(DIE="last:1:21")
     assert output.count(LOST) == 1, output
