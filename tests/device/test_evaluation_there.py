@@ -27,6 +27,7 @@ def test_results_stay_on_the_host_until_they_are_handed_out():
             prediction_step=lambda model, x, *_, **__: (None, x.to(job.device).repeat(LOGITS), None),
             preprocess_logits_for_metrics=None,
             compute_metrics=None,
+            num_examples=len,
             callback_handler=SimpleNamespace(on_prediction_step=None),
             _get_num_items_in_batch=None,
             model=model,

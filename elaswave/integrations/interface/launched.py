@@ -332,13 +332,15 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
         return
     lock_path = run / PREPARED_FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
     lock_path.parent.mkdir(exist_ok=True)
+    begun = lock_path.with_name(f"begun-{lock_path.name}")  # the lock's own file exists before anyone holds the lock
     if arrival.is_spare():  # it is sealed, and could not do the work for the others
         arrival.wait_for_first_step()
     if is_worker() and hidden_variables.get("GROUP_RANK") == "0":
-        _let_main_go_first(lock_path, run)
+        _let_main_go_first(begun, run)
     why_late = f"another process still prepares data after {patience_s:g} s; prepare it before the job starts"
     with locked(lock_path, Deadline(patience_s), why_late) as file:
         if not lock_path.stat().st_size:
+            begun.touch()
             # Scripts expect the first process to be the main one: `download=is_main`.
             with role.working_alone(as_main=True):
                 yield True
@@ -371,13 +373,13 @@ def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
             _loading.has_lock = False
 
 
-def _let_main_go_first(lock_path: Path, run: Path) -> None:
-    """Wait a limited time until the main worker has created the lock file.
+def _let_main_go_first(begun: Path, run: Path) -> None:
+    """Wait a limited time until the main worker holds the lock, which the file `begun` tells.
 
     Otherwise two processes would do the block as the main worker.
     """
     deadline = Deadline(MAIN_TIMEOUT_S)
-    while not (lock_path.exists() or has_begun(run) or role.is_main() or deadline.passed()):
+    while not (begun.exists() or has_begun(run) or role.is_main() or deadline.passed()):
         time.sleep(POLL_S)
 
 

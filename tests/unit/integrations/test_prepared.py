@@ -3,6 +3,7 @@
 import itertools
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.lazy import Lazy
@@ -45,6 +46,23 @@ def test_the_others_wait_until_one_has_done_it(everywhere: bool):
         assert (first, second) == (False, False)  # at the same time
 
 
+def test_no_worker_overtakes_the_main_one_between_opening_and_locking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    (tmp_path / launched.PREPARED_FOLDER).mkdir()
+    (tmp_path / launched.PREPARED_FOLDER / "1").touch()
+    monkeypatch.setattr(launched, "is_worker", lambda: True)
+    monkeypatch.setitem(launched.hidden_variables, "GROUP_RANK", "0")
+    monkeypatch.setattr(launched.role, "is_main", lambda: False)
+
+    def let_main_go_on(_):
+        monkeypatch.setattr(launched, "is_worker", lambda: False)
+        with another_process(everywhere=True):
+            pass
+
+    monkeypatch.setattr(launched, "time", SimpleNamespace(sleep=let_main_go_on))
+    with another_process(everywhere=True) as is_first:
+        assert not is_first
+
+
 def test_when_it_fails_the_next_one_does_it():
     with pytest.raises(OSError, match="no network"), another_process():
         raise OSError("no network")
@@ -63,7 +81,7 @@ def test_the_frameworks_let_one_process_go_first_in_the_same_way(tmp_path: Path)
     for first in (arguments.main_process_first, accelerator.main_process_first, accelerator.local_main_process_first):
         with first():
             place = max(
-                (tmp_path / launched.PREPARED_FOLDER).iterdir(), key=lambda path: int(path.name.partition("-")[0])
+                (tmp_path / launched.PREPARED_FOLDER).glob("[0-9]*"), key=lambda path: int(path.name.partition("-")[0])
             )
             assert not place.stat().st_size  # others wait
         assert place.stat().st_size
