@@ -12,7 +12,7 @@ from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.engines.sharded.ahead import CHANGED_EARLY
-from elaswave.engines.sharded.rows import LEFT_TOO_SOON
+from elaswave.engines.sharded.recovery import LEFT_TOO_SOON
 from elaswave.faults.checker import check, violations
 
 SCRIPT = str(ROOT / "tests/support/ahead_script.py")

@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device import copy_to_device
-from elaswave.engines.sharded import neighbours, rows, snapshots
+from elaswave.engines.sharded import neighbours, restoring, snapshots
 from elaswave.script.loop.workers import ActiveWorkers
 
 if os.environ.get("GLOO_FOR_NCCL"):
@@ -202,7 +202,7 @@ def meet_mishaps():
     ActiveWorkers.exchange = exchange_with_mishaps
     before(neighbours.Neighbours, "join_step", "gradients")
     before(snapshots.Snapshots, "_commit", "copied")
-    before(rows.CommittedRows, "_fetch", "recovery")
+    before(restoring.Restorer, "_fetch", "recovery")
 
 
 def spoil_buffers():

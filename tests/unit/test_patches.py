@@ -26,6 +26,9 @@ OPTIONAL = {"triton", "nemo-automodel", "bitsandbytes", "torchao", "cuda-interna
 PARTS = {
     "base/heap.py": "its callers declare what they do with it",
     "base/plugins.py": "finds only elaswave's own modules, under their old names",
+    "engines/sharded/fsdp/held_tensors.py": "fsdp-resharding",
+    "engines/sharded/fsdp/meshes.py": "fsdp-resharding",
+    "engines/sharded/fsdp/unit_collectives.py": "fsdp-resharding",
     "integrations/interface/loops/batch_route.py": "script-loop",
     "script/uses/taint.py": "script-variables",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",

@@ -161,7 +161,7 @@ class RunAhead:
             return
         self._num_passed += 1
         num_due = chunks_due(transit.num_chunks, self._num_passed, self._num_per_batch * rounds.num_rounds)
-        self._engine.communicate(lambda: transit.queue(num_due))
+        self._engine.collectives.communicate(lambda: transit.queue(num_due))
 
     def after_batch(self) -> None:
         """Remember how many collectives the batch had, so that the snapshot's chunks can be spread over them."""
@@ -198,7 +198,7 @@ class RunAhead:
         if self._snapshots.transit is not None:
             self.learn(self._loop.workers.gather("waits for its snapshot", self._snapshots.await_arrival()))
         if self.pending is not None:  # the script has changed its tensors, and then left its loop
-            self._engine.copy_rows(f"has changed its shards after step {self._member.step}")
+            self._engine.commit.snapshot(f"has changed its shards after step {self._member.step}")
             self._count()
 
     # -- a recovery ----------------------------------------------------------------------------------------------

@@ -15,11 +15,11 @@ from elaswave.core.checkpoint_writer import CheckpointWriter, OnComplete
 from elaswave.core.checkpoints import Content
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.frozen import replace_frozen_marks
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shards import ShardVersion
-from elaswave.engines.sharded.torch_fsdp import leaf_of
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints

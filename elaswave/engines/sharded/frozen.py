@@ -19,10 +19,11 @@ from torch import nn
 
 from elaswave.base.device import Read, fetch_all
 from elaswave.core.carrier import gather_json, gather_rows, signed
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of, local_of, own_rows, rows_of, with_rows
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.mapped_loading import source_regions
-from elaswave.engines.sharded.torch_fsdp import leaf_of, local_of, memory_of, own_rows, rows_of, with_rows
 from elaswave.errors import Differs, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.state.mapped_tensors import FileRegion, bytes_of

@@ -10,9 +10,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of
+from elaswave.engines.sharded.fsdp.unit_collectives import without_gathers
 from elaswave.engines.sharded.master_weights import fill_from_owners
-from elaswave.engines.sharded.torch_fsdp import own_rows, part_of
 from elaswave.errors import NotElastic
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -85,7 +85,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     units = [
         unit for _, unit in engine.kept.units if all(id(part.sharded_param) in wanted for part in unit.fsdp_params)
     ]
-    with torch_fsdp.without_gathers(engine.kept.modules, units):
+    with without_gathers(engine.kept.modules, units):
         for part, whole in zip(parts, wholes, strict=True):
             _open[id(part.sharded_param)] = part.sharded_param, whole
             part.sharded_param.__class__ = _Gathered
@@ -116,9 +116,9 @@ def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]
             fill_from_owners(workers, [whole.data])
 
     activity = f"enters {NAME} with a parameter of shape {tuple(wholes[0].shape)}, and {len(parts) - 1} more"
-    engine.check_all_do(activity)
-    engine.check_lockstep(activity)
-    engine.carry(parts[0].device, fill, "shards")
+    engine.collectives.check_all_do(activity)
+    engine.collectives.check_lockstep(activity)
+    engine.collectives.carry(parts[0].device, fill, "shards")
     return wholes
 
 
@@ -136,8 +136,8 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
             rows = part_of(of_main, part.sharded_param).to(shard.device)
             shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
 
-    engine.check_all_do(f"leaves {NAME}")
-    engine.communicate(broadcast)
+    engine.collectives.check_all_do(f"leaves {NAME}")
+    engine.collectives.communicate(broadcast)
     engine.kept.reshard()
 
 

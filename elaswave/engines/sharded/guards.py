@@ -10,7 +10,9 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import log
 from elaswave.core.member import Member
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.dtensors import own_rows, with_rows
+from elaswave.engines.sharded.fsdp.held_tensors import all_dtensors, is_watched, memory_of, point_to, watch_use
+from elaswave.engines.sharded.fsdp.units import name_of_module
 from elaswave.errors import LaunchError, NotElastic, with_remedy
 from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
@@ -56,10 +58,10 @@ class BatchGradients:
             remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
             raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
         if self._expected.pop(parameter):
-            rows = torch_fsdp.own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
-            parameter.grad = torch_fsdp.with_rows(rows.new_empty(()).expand_as(rows), parameter)
+            rows = own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
+            parameter.grad = with_rows(rows.new_empty(()).expand_as(rows), parameter)
             self._watched[parameter] = parameter.grad
-            torch_fsdp.watch(parameter.grad, partial(_refuse_gradient, parameter))
+            watch_use(parameter.grad, partial(_refuse_gradient, parameter))
 
     def end_batch(self) -> None:
         for parameter in [*self._watched]:
@@ -94,7 +96,7 @@ def refuse_global_batch(dims: Any, module: nn.Module, _: Any, output: Any) -> No
         if is_sharded(tensor) and not data_parallel.isdisjoint(tensor.device_mesh.mesh_dim_names or ()):
             reason = "returns a DTensor of the batches of all workers"
             remedy = "return its to_local(), and compute the loss of that"
-            raise NotElastic("dp_mesh_dims", torch_fsdp.name_of_module(module), reason, remedy)
+            raise NotElastic("dp_mesh_dims", name_of_module(module), reason, remedy)
 
 
 class UnkeptTensors:
@@ -114,7 +116,7 @@ class UnkeptTensors:
         This searches all objects of the process.
         """
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
-        unkept = _apart_from(torch_fsdp.all_tensors(), [*state, *self._parameters(), *gradients])
+        unkept = _apart_from(all_dtensors(), [*state, *self._parameters(), *gradients])
         if unkept:
             attributes = tree_leaves([getattr(kept, "__dict__", None) for kept in self._kept.objects])
             unkept = _apart_from(unkept, attributes)
@@ -126,8 +128,8 @@ class UnkeptTensors:
         Without `refuses` their use only warns, so that no training is thrown away.
         """
         for tensor in self.find(state):
-            if not torch_fsdp.is_watched(tensor):
-                torch_fsdp.watch(tensor, partial(self._used, tuple(tensor.shape), refuses=refuses))
+            if not is_watched(tensor):
+                watch_use(tensor, partial(self._used, tuple(tensor.shape), refuses=refuses))
 
     def _used(self, shape: tuple[int, ...], *, refuses: bool) -> None:
         """Raise NotElastic (if it `refuses`) or warn once, as a step has used a sharded tensor that isn't kept."""
@@ -144,9 +146,9 @@ class UnkeptTensors:
         """
         numbers = dict[object, int]()
         for number, tensor in enumerate([*self._parameters(), *state]):
-            numbers.setdefault(torch_fsdp.memory_of(tensor), number)
-        tensors = filter(self._kept.is_sharded, torch_fsdp.all_tensors())
-        return [(tensor, numbers.get(torch_fsdp.memory_of(tensor))) for tensor in tensors]
+            numbers.setdefault(memory_of(tensor), number)
+        tensors = filter(self._kept.is_sharded, all_dtensors())
+        return [(tensor, numbers.get(memory_of(tensor))) for tensor in tensors]
 
     def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, rows_move: bool) -> None:
         """Point the aliases of kept tensors, as in a `state_dict()`, to the resharded tensors.
@@ -156,9 +158,9 @@ class UnkeptTensors:
         renewed = [*self._parameters(), *state]
         for tensor, number in aliases:
             if number is not None:
-                torch_fsdp.point_to(tensor, renewed[number])
+                point_to(tensor, renewed[number])
             elif rows_move:
-                torch_fsdp.watch(tensor, partial(_refuse_unkept, tuple(tensor.shape)))
+                watch_use(tensor, partial(_refuse_unkept, tuple(tensor.shape)))
 
     def _parameters(self) -> list[torch.Tensor]:
         return [part.sharded_param for _, unit in self._kept.units for part in unit.fsdp_params]
@@ -166,8 +168,8 @@ class UnkeptTensors:
 
 def _apart_from(tensors: Iterable[torch.Tensor], known: Iterable[Any]) -> list[torch.Tensor]:
     """Return the sharded tensors that share their memory with none of the `known` values."""
-    memories = {*map(torch_fsdp.memory_of, filter(is_sharded, known))}
-    return [tensor for tensor in tensors if torch_fsdp.memory_of(tensor) not in memories]
+    memories = {*map(memory_of, filter(is_sharded, known))}
+    return [tensor for tensor in tensors if memory_of(tensor) not in memories]
 
 
 def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
 from elaswave.core.carrier import gather_json
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard
-from elaswave.engines.sharded.torch_fsdp import leaf_of
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 
@@ -132,5 +132,5 @@ class Headroom:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
         if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._engine.rows.save_and_end(f"{reason}, and {why_over}")
+            self._engine.endings.save_and_end(f"{reason}, and {why_over}")
         return True

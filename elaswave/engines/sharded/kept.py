@@ -11,12 +11,13 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.config import Numerics
+from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
+from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends
-from elaswave.engines.sharded.torch_fsdp import Unit, leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded

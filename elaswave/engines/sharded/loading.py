@@ -9,10 +9,11 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import copy_in_pieces
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
+from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of
+from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.shards import ShardRows, split_state
-from elaswave.engines.sharded.torch_fsdp import cut_as, kinds_of, leaf_of, memory_of, own_rows, with_rows
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
 from elaswave.state import states
@@ -28,9 +29,9 @@ def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torc
     moments = [*filter(is_sharded, tree_leaves([[*optimizer.state.values()] for optimizer in kept.optimizers]))]
     memories = {*map(memory_of, [*(part.sharded_param for part in parts), *moments])}
     for tensor in [tensor for tensor in (*aliases, *moments) if memory_of(tensor) in memories]:
-        torch_fsdp.free_rows(tensor)
+        free_local_shard(tensor)
     for part in parts:
-        torch_fsdp.free_parameter(part, device)
+        free_parameter(part, device)
 
 
 def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> Any:
@@ -44,7 +45,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
     kinds = kinds_of(kept.units)
 
     def new_tensor(number: int, leaf: ShardedLeaf) -> torch.Tensor:
-        return cut_as(rows.copy_on(device, number), leaf, kinds)
+        return dtensor_for(rows.copy_on(device, number), leaf, kinds)
 
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _marked_weights(kept, unsharded):

@@ -10,7 +10,7 @@ from torch.distributed.fsdp._fully_shard._fsdp_param import FSDPParam
 from torch.utils.weak import WeakIdKeyDictionary
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.torch_fsdp import rows_of
+from elaswave.engines.sharded.fsdp.dtensors import rows_of
 from elaswave.state.mapped_tensors import FileRegion, regions_of
 
 MAPPED_LOADING = Patch(

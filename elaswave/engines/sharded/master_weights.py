@@ -17,9 +17,12 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import CPU, scratch
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.dtensors import on_mesh, own_rows, rows_of
+from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory, point_to
+from elaswave.engines.sharded.fsdp.in_place import free_parameter
+from elaswave.engines.sharded.fsdp.meshes import mesh_info_of
+from elaswave.engines.sharded.fsdp.units import buckets_by_model, trained_parts
 from elaswave.engines.sharded.mapped_loading import source_regions
-from elaswave.engines.sharded.torch_fsdp import own_rows, place_in_memory, rows_of
 from elaswave.state.mapped_tensors import regions_of
 from elaswave.state.numerics.collectives import CollectiveGroup
 
@@ -73,7 +76,7 @@ class Master:
         rows = self._rows_in(self.whole).to(self.device, self._dtype)
         self.sharded_size = rows.shape
         self.padded_sharded_param_size = _padded_shard(shape, self.mesh_info.shard_mesh_size)
-        return torch_fsdp.on_mesh(rows, shape, self.mesh_info.mesh)
+        return on_mesh(rows, shape, self.mesh_info.mesh)
 
     @property
     def is_view(self) -> bool:
@@ -83,7 +86,7 @@ class Master:
         """Reshard the master in place for other members, from the values of the unsharded weight."""
         self.mesh_info = mesh_info
         self.sharded_param.grad = None
-        torch_fsdp.point_to(self.sharded_param, self._new_shard())
+        point_to(self.sharded_param, self._new_shard())
 
     def publish(self) -> None:
         """Copy the changed master into this worker's rows of the unsharded weight, and mark the other rows as stale."""
@@ -139,7 +142,7 @@ class Bucket:
     def packed(self, gradients: Mapping[Master, torch.Tensor]) -> torch.Tensor:
         """Pack gradients into a row for each shard, as FSDP2 does to reduce them; zeros stand for missing gradients."""
         shards = self.mesh_info.shard_mesh_size
-        trained = torch_fsdp.trained_parts(self)
+        trained = trained_parts(self)
         widths = [master.padded_sharded_param_size.numel() for master in trained]
         rows = scratch(shards * sum(widths), trained[0].whole.dtype, self.device).zero_().view(shards, -1)
         for master, columns in zip(trained, rows.split(widths, 1), strict=True):
@@ -159,7 +162,7 @@ def add_masters(
     wholes = [whole for whole in model.parameters() if whole not in left_out and master_of(whole) is None]
     if not wholes:
         return
-    mesh_info, device = torch_fsdp.info_of(mesh)
+    mesh_info, device = mesh_info_of(mesh)
     by_kind = dict[tuple[bool, torch.dtype], list[Master]]()
     for whole, region in zip(wholes, regions_of(wholes), strict=True):
         dtype_in_file = whole.dtype
@@ -169,7 +172,7 @@ def add_masters(
         by_kind.setdefault((whole.requires_grad, whole.dtype), []).append(master)
     limit = min(BUCKET_MAX, max(BUCKET_MIN, sum(whole.numel() for whole in wholes) // BUCKETS))
     buckets = [Bucket(masters) for of_kind in by_kind.values() for masters in _runs(of_kind, limit)]
-    torch_fsdp.buckets.setdefault(model, []).extend(buckets)
+    buckets_by_model.setdefault(model, []).extend(buckets)
 
 
 def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
@@ -187,10 +190,10 @@ def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
 
 def remove_masters(model: nn.Module) -> None:
     """Free a model's master weights after its training, which leaves it a plain unsharded model."""
-    for bucket in torch_fsdp.buckets.pop(model, ()):
+    for bucket in buckets_by_model.pop(model, ()):
         for master in bucket.fsdp_params:
             del _by_whole[id(master.whole)]
-            torch_fsdp.free_parameter(master, master.device)
+            free_parameter(master, master.device)
 
 
 def master_of(parameter: Any) -> Master | None:

@@ -15,11 +15,11 @@ from elaswave.base.topology import MACHINE_DIGITS
 from elaswave.config import Collectives
 from elaswave.core.carrier import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.master_weights import Master
 from elaswave.engines.sharded.memory import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
 from elaswave.engines.sharded.shards import copy_routes
-from elaswave.engines.sharded.torch_fsdp import leaf_of
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.torch_group import resolve
@@ -32,7 +32,7 @@ def check_hosts(engine: "ShardedEngine") -> None:
     """Raise ConfigError if the snapshots exceed a machine or a container. Collective."""
     workers = engine.loop.workers
     view = engine.member.view
-    if view is None or len(engine.able_to_compute(workers.ids)) < len(workers.ids):
+    if view is None or len(engine.placement.able_to_compute(workers.ids)) < len(workers.ids):
         return  # these members won't compute
     is_pinned = engine.member.device != devices.CPU
     swap_bytes = 0 if is_pinned else limits.swap_space()

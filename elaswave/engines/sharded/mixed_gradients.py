@@ -18,7 +18,8 @@ import torch
 
 from elaswave.base.patches import Patch
 from elaswave.core.carrier import gather_json
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.default_group import in_backward
+from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.kept import is_sharded
@@ -115,7 +116,7 @@ class MixedGradients:
     ) -> None:
         """Run torch's `backward` with the batch's losses times their factor; after a failure, drop its errors."""
         engine = self._engine
-        if self._loop.status.open_batch is None or self._loop.replay.is_on or torch_fsdp.in_backward():
+        if self._loop.status.open_batch is None or self._loop.replay.is_on or in_backward():
             backward(tensors, grad_tensors, *arguments, **options)
             return
         factor = self._factor(may_double=grad_tensors is None) if engine.grid.mixes_gradients else 1.0
@@ -132,10 +133,10 @@ class MixedGradients:
         try:
             backward(tensors, grad_tensors, *arguments, **options)
         except Exception:
-            engine.communicate(lambda: engine.member.carrier.confirm(self._loop.workers.group))
+            engine.collectives.communicate(lambda: engine.member.carrier.confirm(self._loop.workers.group))
             if engine.is_live:
                 raise
-            torch_fsdp.end_passes(engine.kept.units)
+            end_passes(engine.kept.units)
 
     @property
     def _is_provable(self) -> bool:
@@ -152,8 +153,10 @@ class MixedGradients:
         step = self._loop.present_step
         if self._weights is None and step is not None:
             own = None if engine.rounds.is_padding else step._weight
-            engine.launch_posted()
-            if of_group := engine.communicate(lambda: gather_json(engine.group_along("partners"), own)):
+            engine.collectives.launch_posted()
+            if of_group := engine.collectives.communicate(
+                lambda: gather_json(engine.collectives.group_along("partners"), own)
+            ):
                 mean = statistics.mean(weight for weight in of_group if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_proof and may_double else 1.0
                 if len({*of_group}) > 1 and not self._is_provable:

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 from elaswave.base.patches import Patch
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.master_weights import showing_masters
-from elaswave.engines.sharded.torch_fsdp import memory_of
 from elaswave.script.kept import is_sharded
 
 STATE_HOOKS = Patch(

@@ -8,9 +8,11 @@ import torch
 from torch import nn
 
 from elaswave.base.device import PendingRead
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
+from elaswave.engines.sharded.fsdp.plain_optimizers import has_step_hooks
 from elaswave.engines.sharded.optimizers import StepCallbacks
 from elaswave.engines.sharded.shards import ShardRows, packed_on_device
-from elaswave.engines.sharded.torch_fsdp import has_step_hooks, leaf_of, memory_of
 from elaswave.engines.sharded.twins import Numbers, StepDigests, Twins, add_digest, outvoted, sampled_parameters
 from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import Digests
@@ -58,7 +60,7 @@ class Neighbours:
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
-            engine.shift(device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
+            engine.collectives.shift(device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
         numbers: Numbers = {memory_of(tensor): number for number, tensor in enumerate(engine.rows.tensors())}
         twins = Twins(optimizer, parameters, numbers, copies, gradients)
         end_check = self.verify(optimizer, {rank: dict(enumerate(parameters)), **twins.parameters})

@@ -14,16 +14,9 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.torch_fsdp import (
-    own_rows,
-    part_of,
-    plain_parameters,
-    plain_states,
-    sharded_state,
-    unwatch,
-    watch,
-    with_rows,
-)
+from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
+from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
+from elaswave.engines.sharded.fsdp.plain_optimizers import plain_parameters, plain_states, sharded_state
 from elaswave.script.kept import is_sharded
 from elaswave.state.states import copy_state, map_either
 
@@ -137,7 +130,7 @@ class RowwiseSteps:
         )
         if step.callbacks.on_use is not None:
             for tensor in step.sharded_tensors():
-                watch(tensor, step.callbacks.on_use)
+                watch_use(tensor, step.callbacks.on_use)
         self._open_steps.append(step)
 
     @contextmanager

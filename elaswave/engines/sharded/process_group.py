@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 
 from elaswave.engines.sharded.carried_group import CarriedGroup
+from elaswave.engines.sharded.fsdp.default_group import in_backward, name_of_group
 from elaswave.engines.sharded.grid import ALL
 from elaswave.engines.sharded.side_stream import PostedMessages, run_beside
-from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
 from elaswave.errors import NotElastic, PeerLost
 from elaswave.links.process_group import OPERATIONS, ElasticProcessGroup, completed_work
 from elaswave.links.spans import Messages
@@ -101,7 +101,7 @@ class JobGroup(ElasticProcessGroup):
         engine = self._engine
         if not (engine.is_live and self._axes and self._alone.size > 1):
             return self._alone
-        return CarriedGroup(engine, engine.group_along(self._axes))
+        return CarriedGroup(engine, engine.collectives.group_along(self._axes))
 
     def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
         """Return a group of some members, or None if this worker isn't among them.
@@ -123,7 +123,7 @@ class JobGroup(ElasticProcessGroup):
         return JobGroup(self._engine, ranks.index(rank), len(ranks), axes)
 
     def getGroupName(self) -> str:
-        return name_of(self)
+        return name_of_group(self)
 
     def _get_backend(self, device: torch.device) -> Any:
         """Return this group as its own backend.
@@ -167,9 +167,11 @@ class JobGroup(ElasticProcessGroup):
         engine = self._engine
         if not (engine.is_live and engine.rounds.all_batches and self._axes and self._axes in engine.grid.inner_axes):
             return self.run(getattr(ElasticProcessGroup, name), (tensors, rank, tag))
-        posted = engine.posted.get(self._axes)
+        posted = engine.collectives.posted.get(self._axes)
         if posted is None or posted.work is not None:
-            posted = engine.posted[self._axes] = PostedMessages(lambda *messages: self._survive(_shift, messages))
+            posted = engine.collectives.posted[self._axes] = PostedMessages(
+                lambda *messages: self._survive(_shift, messages)
+            )
         for tensor in tensors:
             posted.add(rank, tensor, is_sent=name == "send")
         return posted
@@ -182,7 +184,7 @@ class JobGroup(ElasticProcessGroup):
         engine = self._engine
         if not (engine.is_live and engine.rounds.all_batches):
             return self._survive(operation, arguments)
-        engine.launch_posted()
+        engine.collectives.launch_posted()
         tensor = _first_tensor(arguments)
         if tensor is None or tensor.is_cpu or not getattr(arguments[-1], "asyncOp", False):
             return self._survive(operation, arguments)
@@ -197,7 +199,7 @@ class JobGroup(ElasticProcessGroup):
         try:
             return operation(self, *arguments)
         except PeerLost:
-            self._engine.note_loss()
+            self._engine.interruption.note_failure()
             if self._engine.whole_tensors.writes:
                 raise
             return operation(self, *arguments)
@@ -218,14 +220,14 @@ class JobGroup(ElasticProcessGroup):
         if self._thread != threading.get_ident() and not in_backward():
             reason = "is used by another thread than the one that has joined the job"
             raise NotElastic("torch.distributed", operation, reason, "call it from that one")
-        if not self._engine.has_begun and (self._engine.wants_only_shapes or self._has_skipped_loop()):
+        if not self._engine.has_begun and (self._engine.collectives.wants_only_shapes or self._has_skipped_loop()):
             return
         if not self._engine.has_begun and operation != "barrier":
             reason = "communicates before job.steps, where a worker that joins later has no others"
             remedy = "do the same on every worker instead, such as loading the checkpoint"
             raise NotElastic("torch.distributed", operation, reason, remedy)
         if operation != "barrier":
-            self._engine.check_not_ended(f"torch.distributed.{operation}")
+            self._engine.collectives.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
             return  # nobody hears it, and the others have passed these checks with their own meshes
         if self._engine.loop.status.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):

@@ -12,8 +12,8 @@ from typing import Any
 
 from elaswave.base.ranges import Range, Ranges
 from elaswave.config import ZeroLayout
+from elaswave.engines.sharded.fsdp.dtensors import rows_of
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.torch_fsdp import rows_of
 from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero.layout import Layout, Transfer
 

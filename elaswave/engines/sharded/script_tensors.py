@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.engines.sharded.torch_fsdp import own_rows, place_in_memory
+from elaswave.engines.sharded.fsdp.dtensors import own_rows
+from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory
 from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.changes import format_paths

@@ -98,16 +98,16 @@ class ServedCheck:
         """
         engine = self._engine
         if self._is_serving:
-            _gather_to_checker(engine.group_along("shards"), part, whole, is_checker=False)
+            _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=False)
             raise _Served
         if engine.is_live:
             group = self._loop.workers.group
             number = next(number for number, (other, _) in enumerate(engine.kept.units) if other is module)
             try:
                 states.broadcast(group, number, group.rank)
-                _gather_to_checker(engine.group_along("shards"), part, whole, is_checker=True)
+                _gather_to_checker(engine.collectives.group_along("shards"), part, whole, is_checker=True)
             except PeerLost:
-                engine.note_loss()
+                engine.interruption.note_failure()
         return engine.is_live
 
     def after_batch(self) -> None:

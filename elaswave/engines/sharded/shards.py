@@ -19,22 +19,13 @@ from torch.distributed.tensor import DTensor
 from elaswave.base.device import CPU, Read, copy_in_pieces, fetch_all, scratch
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.frozen import FROZEN, FrozenShard
+from elaswave.engines.sharded.fsdp.dtensors import Sharding, leaf_for, local_of, own_rows, rows_in, rows_of, sharding_of
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
+from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of
+from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Degrees, Grid
 from elaswave.engines.sharded.memory import shards_of_buffers
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.torch_fsdp import (
-    Sharding,
-    Unit,
-    cut_as,
-    kinds_of,
-    leaf_for,
-    local_of,
-    memory_of,
-    own_rows,
-    rows_in,
-    rows_of,
-    sharding_of,
-)
 from elaswave.state import states
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import Digests, Piece, combine
@@ -220,7 +211,7 @@ def with_shard(
     device = first_unit.fsdp_params[0].sharded_param.device
     kinds = kinds_of(units)
     rows = ShardRows(shard, leaves, grid, rank)
-    return states.replace_marks(unsharded, lambda number, leaf: cut_as(rows.copy_on(device, number), leaf, kinds))
+    return states.replace_marks(unsharded, lambda number, leaf: dtensor_for(rows.copy_on(device, number), leaf, kinds))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,9 +10,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from elaswave.core.checkpoints import writers_of
-from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import RowSaver, checkpoint_part, read_rows
 from elaswave.engines.sharded.frozen import whole_digest
+from elaswave.engines.sharded.fsdp.meshes import grid_of
+from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.engines.sharded.resharding import layout
@@ -77,8 +78,8 @@ def settle_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
     saver = cast(RowSaver, engine.loop.saver)
     saver.wait()
-    engine.check_all_do("waits for the shards of a checkpoint")
-    engine.communicate(saver.settle_script_checkpoints)
+    engine.collectives.check_all_do("waits for the shards of a checkpoint")
+    engine.collectives.communicate(saver.settle_script_checkpoints)
 
 
 def _copy_part(
@@ -126,9 +127,9 @@ def load_shards(
 
     Call the result when the loop has begun: it checks that the frozen weights are those of the checkpoint's training.
     """
-    units = torch_fsdp.units_of([model])
+    units = units_of([model])
     stored = kept_file.read(folder, fills_marks=False)
-    grid = torch_fsdp.grid_of(units)
+    grid = grid_of(units)
     leaves = marked_leaves(stored)
     shard = read_rows(folder, layout(leaves, grid), grid.part_of(dist.get_rank()))
     state = with_shard(stored, leaves, shard, units, grid, dist.get_rank())

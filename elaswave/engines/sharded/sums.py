@@ -23,11 +23,12 @@ from torch import nn
 from elaswave.base.device import CPU, PendingRead, Read, scratch, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
-from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.block_buffers import BlockBuffers
+from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, gradient_of, own_rows, with_rows
+from elaswave.engines.sharded.fsdp.unit_collectives import ReduceScatter, dtype_if_reduced
+from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import BatchGradients
-from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.audit import SumAudit, SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup
@@ -80,7 +81,7 @@ def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: t
 
 
 def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
-    return sums.as_strided(shape, torch_fsdp.contiguous_strides(shape))
+    return sums.as_strided(shape, contiguous_strides(shape))
 
 
 def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[str]:
@@ -245,7 +246,7 @@ class ShardedSums(Scaled):
         self.drop_totals()
         self.batch_gradients.forget()
         for parameter in self.parameters:
-            parameter.grad = torch_fsdp.with_rows(torch.zeros_like(own_rows(parameter)), parameter)
+            parameter.grad = with_rows(torch.zeros_like(own_rows(parameter)), parameter)
 
     # -- the gradients of a unit -------------------------------------------------------------------------------
 
@@ -292,7 +293,7 @@ class ShardedSums(Scaled):
 
         A unit may have other parameters, which no optimizer trains.
         """
-        trained = torch_fsdp.trained_parts(unit)
+        trained = trained_parts(unit)
         bounds = [*accumulate((part.padded_sharded_param_size.numel() for part in trained), initial=0)]
         if bounds[-1] != row_length:
             raise RuntimeError(f"a unit's buffer has {row_length} elements per worker, its parameters {bounds[-1]}")
@@ -501,7 +502,7 @@ class ShardedSums(Scaled):
             for number, mean in zip(converted, means, strict=True):
                 if largest[number] == math.inf:
                     mean.fill_(math.nan)
-                self.parameters[number].grad = torch_fsdp.gradient_of(self._parts[number], mean)
+                self.parameters[number].grad = gradient_of(self._parts[number], mean)
 
     def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
         """Convert sums to float32 means in the shapes of the local shards, without the padding after them."""
@@ -641,7 +642,7 @@ class Reduce(ReduceScatter):
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         """Return an uninitialized buffer for the input or the output of a reduction."""
-        of_output = torch_fsdp.dtype_if_reduced(self._unit, size[0])
+        of_output = dtype_if_reduced(self._unit, size[0])
         buffer = self._buffers.empty(int(size[0]), of_output or dtype, device)
         is_input = of_output is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
         return buffer.as_subclass(_Unread) if is_input and device == CPU and self._is_worthless() else buffer

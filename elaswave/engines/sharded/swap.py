@@ -141,7 +141,7 @@ class Swap:
         if size == len(loop.workers.ids):
             return
         assert member.view is not None
-        are_all_there = size == len(self._engine.rows.cut_for) and member.view.main in ("", *loop.workers.ids)
+        are_all_there = size == len(self._engine.rows.sharded_for) and member.view.main in ("", *loop.workers.ids)
         if not all(gather_json(loop.workers.group, are_all_there and self._is_worthwhile)):
             return
         step = self._step
@@ -161,7 +161,7 @@ class Swap:
         is_before_step = is_new and not (loop.is_in_step or loop.status.step_is_abandoned)
         return {
             "new": is_new,
-            "within": self._engine.rows.is_within_batches or is_before_step,
+            "within": self._engine.interruption.is_within_batches or is_before_step,
             "leads": self._step is not None,
         }
 

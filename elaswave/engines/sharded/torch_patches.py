@@ -21,7 +21,7 @@ from torch.nn.utils import clip_grad
 
 from elaswave.base.device import copy_to_device
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
 from elaswave.links.process_group import ElasticProcessGroup
 
 SHARDED_OPERATIONS = Patch(

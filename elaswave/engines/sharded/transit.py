@@ -157,7 +157,7 @@ class Transit:
         targets = {owner: copy[span] for owner, copy in self._copies.items() if len(copy) > span.start}
         receives = {owner: self._receiving_stages[owner][: len(target)] for owner, target in targets.items()}
         sends = [(holder, stage) for holder in self._holders if len(stage)]
-        self._engine.shift(self._device, sends, [*receives.items()])
+        self._engine.collectives.shift(self._device, sends, [*receives.items()])
         sent = torch.accelerator.current_stream().record_event()
         for owner, target in targets.items():
             copy_in_pieces(target, receives[owner], non_blocking=True)

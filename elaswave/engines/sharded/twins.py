@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from elaswave.engines.sharded.fsdp.dtensors import own_rows
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.shards import ShardRows
-from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows
 from elaswave.script.kept import is_sharded
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, flat

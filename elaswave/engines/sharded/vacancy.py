@@ -88,7 +88,7 @@ class Vacancy:
 
     def can_shrink(self, plan: RestorePlan) -> bool:
         """Return whether the complete model-parallel groups together hold all shards."""
-        staying = {*self._engine.able_to_compute(self._loop.workers.ids)}
+        staying = {*self._engine.placement.able_to_compute(self._loop.workers.ids)}
         return not any(map(staying.isdisjoint, plan.holders))
 
     def report(self) -> dict[str, Any]:
@@ -97,9 +97,11 @@ class Vacancy:
         `waits_until`: the last step after which this worker comes to a place where new workers join.
         """
         loop = self._loop
-        rows = self._engine.rows
+        engine = self._engine
         has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
-        if rows.cut_for and (has_left_steps or rows.is_stranded or self._engine.whole_tensors.repeats):
+        if engine.rows.sharded_for and (
+            has_left_steps or engine.interruption.is_stranded or engine.whole_tensors.repeats
+        ):
             last_step = -1
         else:
             last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
@@ -134,7 +136,7 @@ class Vacancy:
     def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
         """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
         if not can_shrink:
-            self._engine.rows.save_and_end(why)
+            self._engine.endings.save_and_end(why)
         self._loop.waiting.end()
         if self._loop.workers.is_first:
             worker_log.warning(f"{why}. The job goes on with its whole groups")
@@ -147,7 +149,7 @@ class Vacancy:
         """
         member = self._member
         workers = self._loop.workers
-        leaving = {*workers.ids} - {*self._engine.able_to_compute(workers.ids)}
+        leaving = {*workers.ids} - {*self._engine.placement.able_to_compute(workers.ids)}
         if workers.own_id in leaving:
             member.client.depart()
             note_departure(member, LEAVES)

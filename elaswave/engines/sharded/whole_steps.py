@@ -17,11 +17,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from elaswave.config import Numerics
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, part_of, rows_of, with_rows
+from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
+from elaswave.engines.sharded.fsdp.plain_optimizers import make_innermost
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import shard_state
 from elaswave.engines.sharded.quantized_optimizers import Quantizer, quantizer_of
-from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, rows_of, with_rows
 from elaswave.errors import NotElastic
 from elaswave.script.kept import is_sharded
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
@@ -102,7 +103,7 @@ class WholeSteps:
         if not self._engine.has_begun:  # to load a checkpoint, torch first makes a state by a step with a rate of 0
             self.admit(optimizer)
         if optimizer in self:
-            torch_fsdp.make_innermost(optimizer, *self._hooks[optimizer])
+            make_innermost(optimizer, *self._hooks[optimizer])
 
     def _begin(self, optimizer: Optimizer, *_: object) -> None:
         """Gather the unsharded parameters for an optimizer's step; this is its last hook before that step."""
@@ -113,7 +114,7 @@ class WholeSteps:
         if not engine.has_begun and any(group.get("lr") for group in optimizer.param_groups):
             reason = "needs whole parameters, and so the other workers"
             raise NotElastic("optimizer.step()", type(optimizer).__name__, reason, "call it within job.steps")
-        engine.check_all_do(f"steps {type(optimizer).__name__}")
+        engine.collectives.check_all_do(f"steps {type(optimizer).__name__}")
         step = WholeStep(engine, optimizer, self._quantizers.get(optimizer))
         step.begin()
         self._endings.append(step.end)
@@ -142,7 +143,7 @@ class WholeStep:
         """Gather the parameters that this worker steps, and put them in the optimizer in place of the sharded ones."""
         optimizer = self._optimizer
         is_checked = self._engine.is_live and self._engine.loop.rechecks.checks_updates
-        self._engine.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
+        self._engine.collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
         if is_checked and self._engine.is_live:
             by_stepper = defaultdict[int, dict[int, nn.Parameter]](dict)
             for number, whole in self._wholes.items():
@@ -155,18 +156,18 @@ class WholeStep:
             shown = (whole_of.get(parameter, parameter) for parameter in parameters)
             group["params"] = [parameter for parameter in shown if not is_sharded(parameter)]
         for parameter in self._parameters:
-            torch_fsdp.watch(parameter, partial(_refuse_use, optimizer))
+            watch_use(parameter, partial(_refuse_use, optimizer))
 
     def end(self) -> None:
         """Give the optimizer its sharded parameters back, and scatter the new weights and states to all workers."""
         optimizer = self._optimizer
         for parameter in self._parameters:
-            torch_fsdp.unwatch(parameter)
+            unwatch(parameter)
         self._after_step.close()
         for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
             group["params"] = parameters
         new_states = {number: optimizer.state.pop(whole, {}) for number, whole in self._wholes.items()}
-        self._engine.communicate(partial(self._scatter, new_states))
+        self._engine.collectives.communicate(partial(self._scatter, new_states))
         if not self._engine.is_live:
             self._make_missing_states()
 
@@ -259,7 +260,7 @@ class WholeStep:
                 else:
                     state = self._quantizer.first_state(whole, number, index)
                 for name, sharded in self._adopt_outline(parameter, self._outline(state, parameter)):
-                    own_rows(sharded).copy_(torch_fsdp.part_of(state[name], sharded))
+                    own_rows(sharded).copy_(part_of(state[name], sharded))
 
 
 class Transfer:
@@ -317,7 +318,7 @@ class Transfer:
         """Carry out all planned sends, receives and copies. Raises PeerLost."""
         devices = (part.sharded_param.device for _, unit in engine.kept.units for part in unit.fsdp_params)
         for device in dict.fromkeys(devices):
-            engine.shift(device, [*_on(device, self._sends)], [*_on(device, self._receives)])
+            engine.collectives.shift(device, [*_on(device, self._sends)], [*_on(device, self._receives)])
         for target, source in self._copies:
             target.copy_(source)
 
@@ -333,7 +334,7 @@ def _sharded_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
 def _among_zeros(sharded: Any) -> torch.Tensor:
     """Return an unsharded tensor that has this worker's shard in its place, and zeros elsewhere."""
     whole = own_rows(sharded).new_zeros(sharded.shape)
-    torch_fsdp.part_of(whole, sharded).copy_(own_rows(sharded))
+    part_of(whole, sharded).copy_(own_rows(sharded))
     return whole
 
 

@@ -15,8 +15,9 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.kernels import in_torch, loops
+from elaswave.engines.sharded.fsdp.dtensors import local_of
+from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.torch_fsdp import AllGather, local_of
 from elaswave.errors import NotElastic
 from elaswave.links.reports import Summary
 from elaswave.script.kept import is_sharded
@@ -44,10 +45,10 @@ class Gather(AllGather):
     ) -> None:
         """Gather a unit's weights from all shards; if the others can't answer, fill in this worker's shard for all."""
         device = output_tensor.device
-        self._engine.check_all_do(f"uses the sharded module {self._name} outside of job.share")
-        self._engine.check_lockstep(f"gathers {self._name}")
+        self._engine.collectives.check_all_do(f"uses the sharded module {self._name} outside of job.share")
+        self._engine.collectives.check_lockstep(f"gathers {self._name}")
         axes = self._engine.grid.rows_axes(group.size())
-        done = self._engine.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
+        done = self._engine.collectives.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
         if not done:  # this worker's rows stand in for all: zeros would become NaN where the model normalizes
             output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
 
@@ -118,7 +119,7 @@ class WholeTensors:
 
         def work() -> list[list[float]]:
             activity = f"{what} of sharded tensors"
-            reports = engine.communicate(
+            reports = engine.collectives.communicate(
                 lambda: engine.loop.workers.exchange(activity, numbers=Summary(own_numbers(), merge))
             )
             if reports is None:
@@ -128,7 +129,7 @@ class WholeTensors:
         if engine.loop.status.is_computing and any(unit.mesh_info.is_spmd_mesh for _, unit in self._kept.units):
             reason = f"{what} of the batches of all workers, which depends on their number"
             raise NotElastic("dp_mesh_dims", "the model", reason, "compute it of to_local()")
-        engine.check_not_ended("the norm or sum of a sharded tensor")
+        engine.collectives.check_not_ended("the norm or sum of a sharded tensor")
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -145,7 +146,7 @@ class WholeTensors:
         workers = self._engine.loop.workers
 
         def attempt() -> tuple[set[str], Result]:
-            self._engine.check_all_do("gathers whole tensors")
+            self._engine.collectives.check_all_do("gathers whole tensors")
             return {*workers.ids[:1]} if only_first_gets else set(), work()
 
         receivers, result = self._surviving(attempt)
@@ -162,7 +163,7 @@ class WholeTensors:
         engine = self._engine
 
         def attempt() -> Result | None:
-            engine.check_all_do("writes a distributed checkpoint")
+            engine.collectives.check_all_do("writes a distributed checkpoint")
             if not engine.is_live:
                 return None
             self.writes = True
@@ -175,7 +176,7 @@ class WholeTensors:
             finally:
                 self.writes = False
 
-        engine.check_not_ended("dcp.save")
+        engine.collectives.check_not_ended("dcp.save")
         return write() if engine.member.has_finished else self._surviving(attempt)
 
     def _surviving(self, work: Callable[[], Result]) -> Result:

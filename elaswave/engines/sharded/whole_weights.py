@@ -15,8 +15,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.core.carrier import gather_rows
+from elaswave.engines.sharded.fsdp.units import trained_parts
 from elaswave.engines.sharded.master_weights import Bucket, Master, fill_from_owners
-from elaswave.engines.sharded.torch_fsdp import trained_parts
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.state.numerics.collectives import CollectiveGroup
 
@@ -76,7 +76,7 @@ class WholeWeights:
         if masters := self._masters_in(optimizer):
             for master in masters:
                 master.publish()
-            self._engine.communicate(self._gather_stale)
+            self._engine.collectives.communicate(self._gather_stale)
 
     def before_commit(self) -> None:
         """Bring masters and unsharded weights into agreement, and drop the masters' gradients. Raises PeerLost."""
@@ -93,7 +93,7 @@ class WholeWeights:
         if not self._masters:
             return
         engine = self._engine
-        own_row = [any(master.is_stale for master in self._masters), engine.rows.is_restored]
+        own_row = [any(master.is_stale for master in self._masters), engine.interruption.is_restored]
         is_stale, self._is_gather_deferred = map(
             any, zip(*gather_rows(engine.loop.workers.group, own_row), strict=True)
         )
@@ -104,7 +104,7 @@ class WholeWeights:
 
     def before_step(self) -> None:
         if self._is_gather_deferred:
-            self._engine.communicate(self.after_restoring)
+            self._engine.collectives.communicate(self.after_restoring)
 
     def _gather_stale(self) -> None:
         """Gather the other workers' shards into the unsharded weights whose masters have changed. Raises PeerLost."""
@@ -116,7 +116,7 @@ class WholeWeights:
             for wholes in filter(None, stale):
                 fill_from_owners(workers, wholes)
 
-        self._engine.carry_now(self._buckets[0].device, gather, "shards")
+        self._engine.collectives.carry_now(self._buckets[0].device, gather, "shards")
         for master in self._masters:
             master.is_stale = False
 
@@ -167,7 +167,7 @@ class WholeWeights:
         With `NO_BUCKET`, go on until all workers have ended their batches.
         """
         engine = self._engine
-        while rows := engine.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
+        while rows := engine.collectives.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
             (number,) = max(rows)
             if number != NO_BUCKET:
                 self._reduce(number, is_ready=number == ready)

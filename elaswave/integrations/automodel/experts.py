@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.torch_fsdp import part_of
+from elaswave.engines.sharded.fsdp.dtensors import part_of
 from elaswave.script.loop.step import Step
 
 AUTOMODEL_EXPERTS = Patch(

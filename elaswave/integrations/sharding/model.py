@@ -17,10 +17,10 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.log import log
+from elaswave.engines.sharded.fsdp.dtensors import part_of, with_rows
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.master_weights import add_masters, master_of, optimized
 from elaswave.engines.sharded.optimizers import use_shards
-from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding import parallelism, tensor_parallel

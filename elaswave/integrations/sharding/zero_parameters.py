@@ -19,9 +19,10 @@ from torch.utils.weak import WeakIdKeyDictionary
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
+from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of
+from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.gathered import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
-from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows, part_of
 from elaswave.errors import NotElastic
 from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
 

@@ -21,7 +21,7 @@ from transformers.utils import CONFIG_NAME, SAFE_WEIGHTS_NAME
 
 from elaswave.engines.sharded import state_files
 from elaswave.engines.sharded.engine import ShardedEngine
-from elaswave.engines.sharded.torch_fsdp import units_of
+from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.integrations.sharding.exports import has_adapters, prepare_exports, write_whole_model
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.states import accept_whole_state

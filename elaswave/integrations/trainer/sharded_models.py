@@ -6,7 +6,7 @@ from typing import Any, cast
 from torch import nn
 from transformers import PreTrainedModel
 
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.master_weights import optimized, remove_masters
 from elaswave.integrations.interface import launched
@@ -67,7 +67,7 @@ def end_zero_training(trainer: Any, job: Job) -> None:
         if model in input_casts:
             input_casts.pop(model).remove()
     kept.units = ()
-    torch_fsdp.leave_group()  # `save_pretrained` writes only on its rank 0, which may have failed
+    leave_group()  # `save_pretrained` writes only on its rank 0, which may have failed
     for optimizer in kept.optimizers:
         optimizer.state.clear()
     trainer.accelerator.free_memory()

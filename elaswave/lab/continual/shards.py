@@ -15,7 +15,7 @@ def local(tensor: Tensor) -> Tensor:
     """Return a tensor's local shard, or all of an unsharded tensor, as a plain tensor in the same memory."""
     if not is_sharded(tensor):
         return tensor.detach()
-    from elaswave.engines.sharded.torch_fsdp import own_rows
+    from elaswave.engines.sharded.fsdp.dtensors import own_rows
 
     return own_rows(tensor)
 
@@ -26,7 +26,7 @@ def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
         return values
     if not is_sharded(parameter):
         return values.to(parameter.device)
-    from elaswave.engines.sharded.torch_fsdp import part_of, with_rows
+    from elaswave.engines.sharded.fsdp.dtensors import part_of, with_rows
 
     if values.shape == parameter.shape:
         values = part_of(values, parameter).clone(memory_format=torch.contiguous_format)

@@ -8,8 +8,8 @@ from unittest.mock import MagicMock
 from elaswave.base.device import CPU
 from elaswave.config import Collectives
 from elaswave.core import carrier
+from elaswave.engines.sharded.committed import CommittedShards
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.shards import copy_routes
 from elaswave.run.events import Recorder
 
@@ -58,11 +58,11 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
 def test_two_nodes_connect_the_owners_and_holders_of_snapshots():
     nodes = ("a",) * 8 + ("b",) * 8
     routes = copy_routes(nodes, 2, Grid(shards=16))
-    rows = MagicMock(**{"snapshots.nodes.return_value": nodes, "_routes.return_value": routes})
+    rows = MagicMock(**{"snapshots.nodes.return_value": nodes, "routes.return_value": routes})
     connected = set()
     for rank in range(16):
         rows._loop.workers.group = SimpleNamespace(rank=rank, members=nodes)
-        connected |= {(rank, partner) for partner in CommittedRows.remote_partners(rows, nodes)}
+        connected |= {(rank, partner) for partner in CommittedShards.remote_partners(rows, nodes)}
     between_nodes = {(owner, holder) for owner, holder in routes if nodes[owner] != nodes[holder]}
     assert len(between_nodes) >= 16
     assert connected == between_nodes | {pair[::-1] for pair in between_nodes}

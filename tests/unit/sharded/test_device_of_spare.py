@@ -6,7 +6,7 @@ import torch
 import elaswave as ew
 from elaswave.base import device
 from elaswave.core.member import Member
-from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded import startup
 from elaswave.engines.sharded.engine import ShardedEngine
 
 
@@ -32,7 +32,7 @@ def test_a_spare_has_the_gpu_of_the_rank_that_it_takes_before_its_script_can_sha
         patch.setattr(device, "choose", lambda _, rank: torch.device("cuda", rank) if has_gpus else device.CPU)
         patch.setattr(Member, "_enter", lambda _, chosen, replaces: entered.append(chosen))
         patch.setattr(type(job.member.client), "wait_for_local_rank", staticmethod(wait_for_local_rank))
-        patch.setattr(torch_fsdp, "make_group", make_group)
+        patch.setattr(startup, "make_group", make_group)
         with pytest.raises(GroupIsMade):
             ShardedEngine(job.member)
         vars(job.member).pop("device", None)

@@ -15,8 +15,14 @@ from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
-from elaswave.engines.sharded import torch_fsdp, torch_patches
+from elaswave.engines.sharded import torch_patches
 from elaswave.engines.sharded.block_buffers import BlockBuffers
+from elaswave.engines.sharded.fsdp.default_group import leave_group, make_group
+from elaswave.engines.sharded.fsdp.dtensors import gradient_of, rows_of
+from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of, reshard_units
+from elaswave.engines.sharded.fsdp.meshes import Meshes, find_unkept_and_meshes, grid_of
+from elaswave.engines.sharded.fsdp.unit_collectives import pack_gradients_unwidened, replace_collectives, skip_gathers
+from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.sums import Reduce
@@ -46,10 +52,9 @@ def join(rank: int, size: int, partners: int = 1) -> None:
     loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), status=status)
     grid = Grid(shards=size // partners, partners=partners)
     parts = {"ahead": SimpleNamespace(must_wait=False), "whole_tensors": SimpleNamespace(writes=False)}
-    ENGINES.append(
-        Engine(loop=loop, grid=grid, **parts, is_live=False, has_begun=True, check_not_ended=lambda what: None)
-    )
-    torch_fsdp.make_group(JobGroup(ENGINES[-1], rank, size))
+    collectives = SimpleNamespace(check_not_ended=lambda what: None)
+    ENGINES.append(Engine(loop=loop, grid=grid, **parts, is_live=False, has_begun=True, collectives=collectives))
+    make_group(JobGroup(ENGINES[-1], rank, size))
 
 
 @pytest.fixture(autouse=True)
@@ -73,7 +78,7 @@ class Known(AllGather):
         for rank in range(group.size()):
             for one in self._unit.fsdp_params:
                 whole = self._weights[id(one)]
-                rows = torch_fsdp.rows_of(len(whole), group.size(), rank)
+                rows = rows_of(len(whole), group.size(), rank)
                 padded = torch.zeros(one.padded_sharded_param_size)
                 padded[: len(rows)] = whole[rows.start : rows.stop]
                 parts.append(padded.view(-1))
@@ -87,21 +92,21 @@ def test_a_worthless_batch_runs_all_hooks_but_neither_gathers_nor_packs():
     model = nn.Linear(3, 4, bias=False)
     weights = model.weight.detach()[2:].repeat(2, 1)
     fully_shard(model, reshard_after_forward=True)
-    ((_, unit),) = torch_fsdp.units_of([model])
+    ((_, unit),) = units_of([model])
     gather = Mock(return_value=None, allocate=torch.zeros)
     add = Mock(return_value=False)
     reduce = Reduce(unit, add, Mock(BlockBuffers, empty=lambda size, *_: torch.full((size,), 7.0)), lambda: True)
-    torch_fsdp.take_collectives(unit, gather, reduce, reduce.alone)
+    replace_collectives(unit, gather, reduce, reduce.alone)
     model.unshard()
     model.reshard()
-    torch_fsdp.skip_gathers(unit, lambda: True)
+    skip_gathers(unit, lambda: True)
     inputs = torch.randn(3, requires_grad=True)
     model(inputs).sum().backward()
     assert gather.call_count == 1
     assert add.call_args.args[1].eq(7).all()
     assert torch.allclose(inputs.grad, weights.sum(0))
     assert not model.weight.grad.to_local().any()
-    torch_fsdp.leave_group()
+    leave_group()
 
 
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
@@ -115,7 +120,7 @@ def test_a_replay_gives_adam_the_state_that_its_step_would(kind):
     assert repr(given.state_dict()) == repr(stepped.state_dict())
     assert not give_zero_moments(stepped)
     assert not give_zero_moments(kind(model.parameters(), amsgrad=True))
-    torch_fsdp.leave_group()
+    leave_group()
 
 
 def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
@@ -125,29 +130,29 @@ def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
     expected = model(x)
     fully_shard(model[0])
     fully_shard(model)
-    ((_, first), (_, second)) = units = torch_fsdp.units_of([model])
+    ((_, first), (_, second)) = units = units_of([model])
     parts = [*second.fsdp_params, *first.fsdp_params]
     weights = {id(one): value for one, value in zip(parts, whole, strict=True)}
     for module, unit in units:
         module.set_custom_all_gather(Known(unit, weights))
     optimizer, before, gathered = torch.optim.SGD(model.parameters()), [*model.parameters()], None
-    meshes = torch_fsdp.Meshes()
-    meshes.learn(torch_fsdp.others_of(units)[1], units, torch_fsdp.grid_of(units))
+    meshes = Meshes()
+    meshes.learn(find_unkept_and_meshes(units)[1], units, grid_of(units))
     for rank, size in ((1, 4), (2, 3), (0, 1), (4, 5), (1, 4)):
         join(rank, size)
         meshes.renew(Grid(shards=size), rank)
-        torch_fsdp.recut(units)
-        kinds = torch_fsdp.kinds_of(units)
+        reshard_units(units)
+        kinds = kinds_of(units)
         for one in parts:
-            rows = torch_fsdp.rows_of(one._orig_size[0], size, rank)
-            own = torch_fsdp.cut_as(
+            rows = rows_of(one._orig_size[0], size, rank)
+            own = dtensor_for(
                 weights[id(one)][rows.start : rows.stop], ShardedLeaf(one._orig_size, torch.float32), kinds
             )
             with torch.no_grad():
                 one.sharded_param.copy_(own)
         assert torch.equal(model(x), expected)
         for part in parts:  # torch keeps what it has worked out for a gradient
-            gradient = torch_fsdp.gradient_of(part, torch.zeros(part.sharded_size))
+            gradient = gradient_of(part, torch.zeros(part.sharded_size))
             assert gradient._spec is part._sharding_spec
         now = [one._unsharded_param for one in parts]
         assert gathered is None or all(one is two for one, two in zip(now, gathered, strict=True))
@@ -171,7 +176,7 @@ def test_the_private_fields_of_torch_that_are_used_exist():
     model = nn.Linear(4, 4)
     fully_shard(model)
     model.unshard()
-    ((module, unit),) = torch_fsdp.units_of([model])
+    ((module, unit),) = units_of([model])
     known = {type(one).__name__: one for one in (unit.fsdp_params[0], unit, module._get_fsdp_state())}
     missing = {name: sorted(one for one in names if not hasattr(known[name], one)) for name, names in PRIVATE.items()}
     assert missing == {name: [] for name in PRIVATE}
@@ -188,8 +193,8 @@ def test_gradients_are_reduced_unwidened_only_where_that_changes_no_value():
     for options, is_unwidened in cases:
         model = nn.Linear(4, 4)
         fully_shard(model, mp_policy=MixedPrecisionPolicy(**options))
-        ((_, unit),) = torch_fsdp.units_of([model])
-        torch_fsdp.pack_gradients_unwidened(unit)
+        ((_, unit),) = units_of([model])
+        pack_gradients_unwidened(unit)
         model.unshard()
         default = model.weight.dtype if torch.__version__ < "2.15" else torch.float32
         assert ((unit._reduce_dtype or default) is torch.bfloat16) is is_unwidened, options
@@ -200,15 +205,15 @@ def test_what_can_not_be_cut_anew_is_refused_by_name():
     columns, number = nn.Linear(4, 4), nn.Linear(4, 4)
     fully_shard(columns, shard_placement_fn=lambda one: torch.distributed.tensor.Shard(one.ndim - 1))
     with pytest.raises(ConfigError, match="leave out shard_placement_fn"):
-        torch_fsdp.units_of([columns])
+        units_of([columns])
     fully_shard(number, reshard_after_forward=2)
     with pytest.raises(ConfigError, match="give True or False"):
-        torch_fsdp.units_of([number])
+        units_of([number])
     wide = nn.Linear(4, 4).bfloat16()
     fully_shard(wide)
     wide.weight.grad_dtype = torch.float32
     with pytest.raises(ConfigError, match="grad_dtype of their own"):
-        torch_fsdp.units_of([wide])
+        units_of([wide])
 
 
 def test_a_layer_that_partners_can_not_divide_is_named():
@@ -218,7 +223,7 @@ def test_a_layer_that_partners_can_not_divide_is_named():
     parallelize_module(model, mesh["tp"], {"head": ColwiseParallel()}, src_data_rank=None)
     fully_shard(model.head, mesh=mesh["dp"])
     with pytest.raises(ConfigError, match=r"'Linear': has weight of shape \(7, 4\).* pad 7 to 8"):
-        torch_fsdp.units_of([model])
+        units_of([model])
 
 
 @pytest.mark.parametrize("rank", range(4))

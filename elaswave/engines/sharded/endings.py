@@ -1,0 +1,89 @@
+"""Saves the last committed step, and ends or restarts a sharded job whose script can't go on after a failure."""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn
+
+from elaswave.errors import LaunchError, PeerLost
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+LACKS_SHARE = "a worker has failed with its share of an evaluation, outside of the steps of a sharded model"
+
+
+class Endings:
+    """The ways to end or restart the job without losing a step. All workers take the same one together."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+
+    def save_before_end(self) -> None:
+        """Write the committed snapshot, also if checkpoints are off; all members call this."""
+        with suppress(PeerLost):
+            self._loop.ranks.sharded.collect_before_end()
+        self._loop.saver.write_last_step()
+        with suppress(PeerLost):
+            self._loop.saver.settle(self._loop.workers.group)
+            self._loop.workers.group.barrier()  # the first one that ends takes the others along
+
+    def save_and_end(self, why: str) -> NoReturn:
+        """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective."""
+        engine = self._engine
+        self._loop.waiting.end()
+        engine.save()
+        if engine.save_together is None or engine.has_vacancy:
+            self.save_before_end()
+        else:
+            self._loop.workers.agree()  # the first one that ends takes the others along
+        advice = engine.stop_advice or self._member.checkpoints.advice()
+        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
+
+    def end_at_snapshot(self, why: str) -> NoReturn:
+        self.save_before_end()
+        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {self._member.checkpoints.advice()}")
+
+    def save_stranded(self) -> LaunchError:
+        """Save the last step, from which the script can't go on, and return the error; all members call this."""
+        self.save_before_end()
+        return LaunchError(
+            "a worker has failed outside of the script's steps, where sharded tensors had changed, or the script "
+            "communicated in a way that can't be repeated; do that within a step, as in `if step.ends_epoch:`. "
+            f"{self._member.checkpoints.advice()}"
+        )
+
+    def save_and_restart(self, why: str, num_coming: int = 0, *, needs_all: bool = False) -> NoReturn:
+        """Save the last step, and restart all workers from it.
+
+        The new workers wait for `num_coming` replacements, and for those of a vacancy. With `needs_all` they end unless
+        all come. Raises LaunchError if a restart would lose a step.
+        """
+        if self._engine.has_vacancy:
+            num_coming = self._member.restart.num_coming
+        checkpoints = self._member.checkpoints
+        self.save_before_end()
+        error = LaunchError(f"{why}. {checkpoints.advice()}")
+        if not self._member.restart.finds_last_step:
+            raise error
+        self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)
+
+    def restart_after_error(self, script_error: str) -> NoReturn:
+        """Save the last step and restart from it, as no script can go on after an error has left its loop.
+
+        No step is lost.
+        """
+        self._loop.script.return_to_step()
+        self.save_and_restart(f"the script has failed on the invalid values of an interrupted step ({script_error})")
+
+    def restart_for_evaluation(self) -> NoReturn:
+        """Save the last step and restart from it, after a worker has failed with its share of an evaluation.
+
+        No survivor can run that share, and a replacement can't compute without the others.
+        """
+        self.save_and_restart(LACKS_SHARE, self._member.restart.num_coming)
+
+    def restart_from_checkpoint(self, why: str) -> NoReturn:
+        """Restart all workers without saving: the job has trained no step, so it has nothing to save."""
+        restart = self._member.restart
+        restart.go_back(why, LaunchError(f"{why}. {self._member.checkpoints.advice()}"), num_coming=restart.num_coming)

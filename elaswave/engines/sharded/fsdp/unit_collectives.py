@@ -1,0 +1,131 @@
+"""Changes when and how an FSDP2 unit gathers its weights and reduces its gradients."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, cast
+
+import torch
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+
+from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
+
+__all__ = ["AllGather", "ReduceScatter"]
+
+
+def replace_collectives(
+    unit: Unit, gather: AllGather, reduce: ReduceScatter, after_reduction: Callable[..., None]
+) -> None:
+    """Replace a unit's all-gather, its reduce-scatter, and its hook after the reduction.
+
+    The fields are set directly, as torch's setters refuse a module that has a second unit for its experts.
+    """
+    unit._all_gather_comm = gather
+    unit._reduce_scatter_comm = reduce
+    unit._all_reduce_hook = after_reduction
+
+
+@contextmanager
+def without_gathers(models: Iterable[Any], units: Sequence[Unit]) -> Iterator[None]:
+    """Turn off the gathers of these units in this context: their modules compute with the parameters they have."""
+    for model in models:
+        if units and isinstance(model, FSDPModule):
+            model._get_fsdp_state()._lazy_init()  # it reads the dtypes of the shards
+    for unit in units:
+        unit.unshard = lambda *_, **__: None
+    try:
+        yield
+    finally:
+        for unit in units:
+            del unit.unshard
+
+
+class AlwaysReduces(FSDPParamGroup):
+    """An FSDP2 unit that reduces its gradients after every backward pass, whatever the script sets."""
+
+    reduce_grads = cast(Any, property(lambda _: True, lambda _, wanted: None))
+
+
+def reduce_each_batch(unit: Unit) -> None:
+    """Ignore `set_requires_gradient_sync`: each batch goes into the sums by itself, with its own weight."""
+    unit.__class__ = AlwaysReduces
+
+
+class _SkipsGathers(AlwaysReduces):
+    is_worthless: Callable[[], bool]
+
+    def unshard(self, *arguments: Any, **options: Any) -> None:
+        """Gather the weights; in a worthless batch, write this worker's rows straight into every shard's place."""
+        if not self.is_worthless() or self.is_unsharded or self._all_gather_result is not None:
+            return super().unshard(*arguments, **options)
+        for part in self.fsdp_params:
+            part.alloc_all_gather_outputs()
+            (whole,) = part.all_gather_outputs
+            rows = part._sharded_param_data.detach()
+            whole.data.view(-1, len(rows)).copy_(rows)  # by `data`, as autograd has saved the version for backward
+        return self._to_unsharded()
+
+
+def skip_gathers(unit: Unit, is_worthless: Callable[[], bool]) -> None:
+    """Let a unit do without FSDP2's buffer and its copies in batches whose gathers no other worker answers.
+
+    On a CPU these can take longer than the computation.
+    """
+    shards = [part._sharded_param_data for part in unit.fsdp_params]
+    if all(type(rows) is torch.Tensor and len(rows) for rows in shards):
+        unit.__class__ = _SkipsGathers
+        unit.is_worthless = is_worthless
+
+
+def accumulates_apart(part: Any) -> bool:
+    """Return whether an `FSDPParam` accumulates gradients in a field of its own, `unsharded_accumulated_grad`.
+
+    In torch 2.16, autograd accumulates in `.grad`, and this field is only a read-only name of that.
+    """
+    return "unsharded_accumulated_grad" in vars(part)
+
+
+class Accumulates(FSDPParamGroup):
+    def post_backward(self, *unused: Any) -> None:
+        """Give zeros to the parameters that have no accumulated gradient, and then run FSDP2's `post_backward`.
+
+        Accumulated gradients are widened, so these zeros must be as wide.
+        """
+        parts = [*filter(accumulates_apart, trained_parts(self))]
+        dtypes = {sums.dtype for part in parts if (sums := part.unsharded_accumulated_grad) is not None}
+        for part in parts if self.reduce_grads and dtypes else ():
+            if part.unsharded_accumulated_grad is None:
+                part.unsharded_accumulated_grad = torch.zeros_like(part.unsharded_param, dtype=next(iter(dtypes)))
+        super().post_backward(*unused)
+
+
+def accumulate_within_batch(unit: Unit) -> None:
+    """Follow `set_requires_gradient_sync`, as for a loss that is computed in chunks."""
+    unit.__class__ = Accumulates
+
+
+def pack_gradients_unwidened(unit: Unit) -> None:
+    """Reduce narrower gradients than float32 as they are: widening them changes no value.
+
+    From torch 2.15 on, float32 is the default, and each parameter has a policy of its own. Some gradients are widened
+    before they are summed over tensor-parallel partners, which does change values.
+    """
+    parts = unit.fsdp_params
+    policy = parts[0].mp_policy
+    if policy.reduce_dtype not in (None, torch.float32) or policy.param_dtype not in (torch.bfloat16, torch.float16):
+        return
+    if any(part.mp_policy != policy or getattr(part, "may_reduce_grad_outside_dp", False) for part in parts):
+        return
+    for holder in (unit, *parts):
+        holder.mp_policy = replace(policy, reduce_dtype=policy.param_dtype)
+    unit._init_mp_dtypes()
+
+
+def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtype | None:
+    """Return the dtype of `.grad` if a buffer of this size is the output of a reduction among workers, else None."""
+    trained = trained_parts(unit)
+    own_elements = sum(part.padded_sharded_param_size.numel() for part in trained)
+    is_output = trained and unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements
+    return trained[0].orig_dtype if is_output else None  # FSDP2 allows only one among those that are trained

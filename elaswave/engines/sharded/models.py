@@ -1,0 +1,125 @@
+"""Checks the models that a script has sharded, and routes their gathers and reductions through the engine."""
+
+import gc
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.engines.sharded.fsdp.meshes import Meshes, context_of, find_unkept_and_meshes, grid_of
+from elaswave.engines.sharded.fsdp.unit_collectives import (
+    accumulate_within_batch,
+    pack_gradients_unwidened,
+    reduce_each_batch,
+    replace_collectives,
+    skip_gathers,
+)
+from elaswave.engines.sharded.fsdp.units import Unit, block_names, units_of
+from elaswave.engines.sharded.guards import refuse_global_batch
+from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.served_check import ServedGather
+from elaswave.engines.sharded.sums import Reduce
+from elaswave.errors import ConfigError, NotElastic
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class ShardedModels:
+    """The link between the script's FSDP2 units and the engine."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self.meshes = Meshes()
+
+    def connect(self) -> None:
+        """Check the kept models and optimizers before a training loop, and learn their device meshes.
+
+        The collectives of new FSDP2 units (parameters that are gathered together) are routed through the engine.
+        """
+        engine = self._engine
+        kept = engine.kept
+        known_units = {id(unit) for _, unit in kept.units}
+        kept.units = units_of(kept.modules)
+        engine.collectives.for_shapes(kept.module_states.probe)(kept.modules)
+        self._check_optimizers()
+        self._learn_grid()
+        module_names = block_names(kept.modules)
+        new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
+        for module, unit in new_units:
+            self._route_collectives(module, unit, module_names[module])
+        for module, _ in new_units:  # only now, as a module may have a second unit for its experts
+            module.unshard()  # makes the parameters that backward fills; nothing is sent yet
+            module.reshard()
+
+    def _check_optimizers(self) -> None:
+        """Raise ConfigError if a kept optimizer trains no parameter of a kept model."""
+        kept = self._engine.kept
+        names = kept.names_by_id()
+        for optimizer in kept.optimizers:
+            if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
+                why = "trains no parameter of a kept model: make it after the calls of fully_shard"
+                raise ConfigError("job.keep", type(optimizer).__name__, why)
+
+    def _learn_grid(self) -> None:
+        """Learn the script's device meshes and its grid of workers; raise NotElastic if a sharded model is not kept."""
+        engine = self._engine
+        kept = engine.kept
+        if self._member.training_index and not engine.has_begun:  # free the models of earlier trainings
+            gc.unfreeze()
+            gc.collect()
+        unkept_name, meshes = find_unkept_and_meshes(kept.units)
+        if unkept_name:
+            reason = "is sharded, but not kept"
+            remedy = "call job.keep with it, too; or delete it, if its training is over"
+            raise NotElastic("job.keep", unkept_name, reason, remedy)
+        grid = grid_of(kept.units, context_of(meshes, kept.units))
+        self.meshes.learn(meshes, kept.units, grid)
+        if not engine.has_begun:
+            engine.script_grid = grid
+            engine.rounds.adopt(grid)
+
+    def _route_collectives(self, module: Any, unit: Unit, name: str) -> None:
+        """Route the gathers and reductions of an FSDP2 unit through the engine."""
+        engine = self._engine
+        reduce = Reduce(unit, partial(self._add_gradients, name), engine.block_buffers, self.is_batch_worthless)
+        if engine.syncs_within_batch.isdisjoint(unit.modules):
+            reduce_each_batch(unit)
+            if unit.device == CPU:
+                skip_gathers(unit, self.is_batch_worthless)
+            elif self._member.is_exact:
+                pack_gradients_unwidened(unit)
+        else:
+            accumulate_within_batch(unit)
+        if unit.mesh_info.is_spmd_mesh and module in engine.kept.modules:
+            module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
+        replace_collectives(unit, ServedGather(engine, module, name), reduce, reduce.alone)
+        module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
+        module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
+
+    def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
+        """Add the gradients that backward has made for an FSDP2 unit to the step's sums; `Reduce` calls this.
+
+        `name` is that of the unit's module, and `rows` has a row for each shard. Return whether the script is kept from
+        reading the unit's `.grad`.
+        """
+        engine = self._engine
+        if (sums := engine.gradients.sharded_sums) is None:
+            return False
+        engine.collectives.check_lockstep(f"reduces the gradients of {name}")
+        is_hidden = sums.expect(unit, counts=engine.is_live)
+        if engine.is_live:
+            engine.gradients.add_to_batch_digest(rows)
+            if not engine.rounds.is_recheck:
+                sums.add(unit, rows)
+        else:
+            sums.drop_totals()
+        engine.ahead.after_collective()
+        return is_hidden
+
+    def is_batch_worthless(self) -> bool:
+        """Return whether the script is in a batch that only runs its lines: in a replay, or after a failure."""
+        return not self._engine.is_live and self._loop.status.open_batch is not None

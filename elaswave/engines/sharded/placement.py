@@ -1,0 +1,91 @@
+"""Places the present workers in the grid of replicas, shards and model-parallel groups."""
+
+from collections.abc import Sequence
+from dataclasses import astuple
+from itertools import compress
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.shards import copy_routes
+from elaswave.errors import Differs
+from elaswave.links.group import GroupSpec
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class Placement:
+    """The part of the engine that knows which worker has which shard, and which workers compute together."""
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self._shards = engine.rows
+        self._snapshots = engine.rows.snapshots
+
+    def layout(self) -> list[Any]:
+        """Return what a new worker must know of the sharding: the script's grid, and sizes of snapshot buffers."""
+        return [astuple(self._engine.script_grid), self._engine.swap.snapshot_sizes()]
+
+    def adopt_layout(self, layout: Any) -> None:
+        """Adopt the `layout` of the members that have the state; a standby also begins to allocate snapshot buffers.
+
+        Raises Differs if this worker has built its model for another place in a model-parallel group.
+        """
+        engine = self._engine
+        grid, snapshot_sizes = layout
+        engine.script_grid = Grid(*grid)
+        engine.rounds.adopt(engine.script_grid)
+        if engine.script_grid.exchanges_tokens and not (self._shards.sharded_for or self._loop.script.is_explicit):
+            self._check_place()
+        if snapshot_sizes and not self._loop.workers.has_state:
+            self._snapshots.memory.prepare(snapshot_sizes)
+
+    def _check_place(self) -> None:
+        """Raise Differs if this worker has built its model for another place in a model-parallel group.
+
+        A script may remember which piece of a sequence it has, and which experts.
+        """
+        partners = self._engine.script_grid.partners
+        if dist.get_rank() % partners != self._member.rank % partners:
+            raise Differs(
+                f"has built its model as rank {dist.get_rank()}, but is needed as rank {self._member.rank}, at another "
+                "place of a model-parallel group"
+            )
+
+    def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
+        """Return the workers whose model-parallel groups are complete."""
+        view = self._member.view
+        by_worker = view.ranks_by_worker() if view else {}
+        ranks = [by_worker.get(worker_id, 0) for worker_id in worker_ids]
+        return [*compress(worker_ids, have_partners(ranks, self._engine.script_grid.partners))]
+
+    def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
+        """Adopt the grid for these workers, and return the groups that it needs, by their axes."""
+        engine = self._engine
+        if len(self.able_to_compute(worker_ids)) < len(worker_ids):
+            return {}  # these members won't compute
+        grid = fit_grid(engine.script_grid, len(worker_ids))
+        rank = worker_ids.index(self._loop.workers.own_id)
+        engine.grid = grid
+        engine.kept.grid = grid
+        engine.kept.rank = rank
+        engine.rounds.adopt(grid)
+        needed = () if grid.shards == grid.size else [axes for axes in grid.all_axes if axes != ALL]
+        return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
+
+    def holders_of_state(self) -> list[list[str]]:
+        """Return for each shard the ids of the workers that have it, as their own or as a snapshot."""
+        engine = self._engine
+        if engine.vacancy.plan is not None:
+            return [*map(list, engine.vacancy.plan.holders)]
+        workers = self._loop.workers
+        grid = engine.grid
+        routes = copy_routes(workers.domains_of(workers.ids), self._shards.copies, grid)
+        by_part: dict[int, list[str]] = {}
+        for owner, holder in (*((rank, rank) for rank in range(grid.size)), *routes):
+            by_part.setdefault(grid.part_of(owner), []).append(workers.ids[holder])
+        return [*by_part.values()]

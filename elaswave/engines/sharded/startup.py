@@ -1,0 +1,48 @@
+"""Prepares a worker and torch before the script shards its model."""
+
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from elaswave.core.member import Member
+from elaswave.engines.sharded import torch_patches
+from elaswave.engines.sharded.fsdp.default_group import launched, make_group
+from elaswave.engines.sharded.process_group import JobGroup
+from elaswave.errors import PeerLost
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.run.run_folder import has_begun, has_fixed_places
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+def wait_for_rank(member: Member) -> None:
+    """Let a standby wait for its rank and its GPU, if it can't build its model without them."""
+    # until the job has begun, a spare must build the initial shard of the rank that it takes
+    member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
+    if has_fixed_places(member.run_folder):
+        member.wait_for_local_rank()
+    if not this_worker.lacks_gpu:  # such a spare's GPU will have index 0
+        _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good
+
+
+def make_default_group(engine: "ShardedEngine") -> None:
+    """Make the job's workers torch's default process group."""
+    member = engine.member
+    loop = engine.loop
+    rank, size = (int(launched(name)) for name in ("RANK", "WORLD_SIZE"))
+    if loop.workers.has_state:  # a later training is sharded over the survivors of the last one
+        with suppress(PeerLost):
+            member.mesh.poll()
+        alive = [*filter(member.client.newest_view.member, loop.workers.ids)]
+        rank, size = alive.index(loop.workers.own_id), len(alive)
+    make_group(JobGroup(engine, rank, size))
+
+
+def patch_torch(engine: "ShardedEngine") -> None:
+    """Replace the functions of torch that would depend on the number of workers, or wait for all of them."""
+    torch_patches.distribute_alone()
+    torch_patches.draw_as_one()
+    torch_patches.copy_by_row()
+    torch_patches.note_local_shards(engine.script_tensors.note_local)
+    torch_patches.replace_reductions(engine.whole_tensors)
+    torch_patches.replace_gathers(engine.whole_tensors)
