@@ -1,4 +1,4 @@
-"""Lets the script run ahead of its snapshot: that of a step is copied while the next step's batches are computed.
+"""Copies a step's snapshot while the script already computes the batches of the next step.
 
 Until the vote on these batches, the step is pending, and its events are held back. If a worker fails meanwhile, all go
 back to the snapshot before, and the pending step is recomputed. Its code has run to its end on all workers, so nobody
@@ -61,7 +61,7 @@ class Recomputation(NamedTuple):
 class RunAhead:
     """Tracks the pending step, and queues the chunks of its snapshot during the next step.
 
-    The engine calls the methods that have the names of its own.
+    The engine's hooks, such as `before_step`, call the methods of the same name.
 
     Attributes:
         must_wait: the present step has done something that is not to be repeated.

@@ -12,7 +12,7 @@ from elaswave.base.device import CPU, MMAP_BYTES, allocate, scratch
 
 
 class BlockBuffers:
-    """Hands large host buffers from one block of a model to the next, between `open` and `close`."""
+    """Reuses large host buffers from one block of a model to the next, between `open` and `close`."""
 
     def __init__(self) -> None:
         self._is_open = False

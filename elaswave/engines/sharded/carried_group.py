@@ -1,6 +1,6 @@
-"""The collectives of a script, and of its tensor parallelism, on the backend that carries the job's gradients.
+"""Runs the collectives of a script, and of its tensor parallelism, on the job's collective backend, such as NCCL.
 
-That collective backend only moves bytes. Each worker then adds in order of rank, as the built-in transport does, so the
+That backend only moves bytes. Each worker then adds in order of rank, as the built-in transport does, so the
 bits are the same with NCCL and without it, whichever GPUs a group has.
 """
 
@@ -45,7 +45,7 @@ class CarriedGroup:
         self.size = group.size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
-        if x.is_cpu:  # it may be a gathered weight, which FSDP2 couldn't free once the links have viewed its memory
+        if x.is_cpu:  # it may be a gathered weight, which FSDP2 couldn't free once the transport has viewed it
             x = x.clone()
         if x.numel():
             self._carry(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))

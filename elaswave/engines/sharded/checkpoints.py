@@ -54,7 +54,7 @@ def _spans(sizes: Sequence[int]) -> list[Span]:
     return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
 
 
-def read_rows(
+def read_flat_shard(
     folder: Path, layout: Layout, index: int, table: PieceTable | None = None, stored_sizes: Sequence[int] = ()
 ) -> torch.Tensor:
     """Read the flat shard number `index` of a layout from a checkpoint of any number of workers.
@@ -76,13 +76,13 @@ def checkpoint_part(
     `unsharded` is the state with marks in place of its sharded tensors, which `leaves` describe; see `ShardVersion`.
     `writers` names the job, view and layout, so that only parts of one save are joined.
     """
-    cut_as = layout(leaves, grid)
+    shard_layout = layout(leaves, grid)
     return CheckpointPart(
         index=index,
         writers=writers,
-        spans=_spans(cut_as.unit_sizes),
-        ranges=cut_as.ranges(index),
-        manifest=replace(manifest, num_parts=cut_as.num_shards),
+        spans=_spans(shard_layout.unit_sizes),
+        ranges=shard_layout.ranges(index),
+        manifest=replace(manifest, num_parts=shard_layout.num_shards),
         files={folders.KEPT_FILE: partial(torch.save, states.storable(unsharded))},
     )
 
@@ -123,7 +123,7 @@ def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Ten
     return replace(first, part=written, num_bytes=sum(outcome.num_bytes for outcome in outcomes))
 
 
-class RowSaver(checkpoints.StateSaver):
+class ShardSaver(checkpoints.StateSaver):
     """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume.
 
     Args:
@@ -259,7 +259,7 @@ class RowSaver(checkpoints.StateSaver):
         def read_shard(grid: Grid, part: int) -> torch.Tensor:
             if (grid, part) in shared:
                 return shared.pop((grid, part))
-            return read_rows(folder, layout(leaves, grid), part, table, stored_sizes)
+            return read_flat_shard(folder, layout(leaves, grid), part, table, stored_sizes)
 
         wanted = self._script_grid()
         if wanted.replicas > 1 and readers.size % wanted.partners == 0:

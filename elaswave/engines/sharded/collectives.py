@@ -63,7 +63,7 @@ class Collectives:
         return [*map(self.group_along, self._engine.grid.carried_axes)]
 
     def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
-        """Run a collective for the script among the workers along some axes; return whether its result is valid.
+        """Run a collective for the script along some axes of the `Grid`; return whether its result is valid.
 
         All workers call this, each for its own group.
 

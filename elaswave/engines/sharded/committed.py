@@ -22,7 +22,7 @@ from elaswave.engines.sharded.shards import (
     whole_digest_of,
 )
 from elaswave.engines.sharded.snapshots import Snapshots
-from elaswave.engines.sharded.torch_patches import detaching_by_row
+from elaswave.engines.sharded.torch_patches import detaching_locally
 from elaswave.links.reports import Summary, concatenation, exchange
 from elaswave.script.loop.state import state_of
 from elaswave.state.states import ShardedLeaf
@@ -88,7 +88,7 @@ class CommittedShards:
         return self.split(self.frozen, self._engine.grid)
 
     def split(self, frozen: Collection[int], grid: Grid) -> SplitState:
-        with detaching_by_row():
+        with detaching_locally():
             state = state_of(self._loop)
             return split_state(state, grid.degrees, self.frozen_weights.numbers_by_memory(frozen))
 

@@ -25,7 +25,7 @@ from elaswave.core.member import Member
 from elaswave.engines.sharded import startup
 from elaswave.engines.sharded.ahead import RunAhead
 from elaswave.engines.sharded.block_buffers import BlockBuffers
-from elaswave.engines.sharded.checkpoints import RowSaver
+from elaswave.engines.sharded.checkpoints import ShardSaver
 from elaswave.engines.sharded.collectives import Collectives
 from elaswave.engines.sharded.commit import Commit
 from elaswave.engines.sharded.committed import CommittedShards
@@ -126,7 +126,7 @@ class ShardedEngine(LoopEngine):
         self.rounds = RoundAssignment(loop.workers, loop.ranks)
         loop.gradients = self.gradients
         loop.assignment = self.rounds
-        loop.saver = RowSaver(
+        loop.saver = ShardSaver(
             member,
             self.kept,
             self.rows.committed,

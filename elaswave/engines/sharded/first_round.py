@@ -1,10 +1,10 @@
-"""Checks a standby by the step that it repeats, without a further batch.
+"""Checks that a standby computes correctly, by comparing the gradients of the interrupted step that it repeats.
 
-After the first round of a pass, the exact gradient sums have one batch of every worker, and all workers learn a digest
-of them. A standby that repeats the step computes the failed worker's batch. So the digest is the same again only if
-its gradients are, in every shard.
+That takes no further batch. After the first round of a pass, the exact gradient sums have one batch of every worker,
+and all workers learn a digest of them. A standby that repeats the step computes the failed worker's batch. So the
+digest is the same again only if its gradients are, in every shard.
 
-As in `served_check`, a difference only makes all workers compute a batch of another one; see `Rechecks`.
+As in `served_check`, a difference only makes all workers recompute another worker's batch; see `Rechecks`.
 """
 
 from typing import TYPE_CHECKING

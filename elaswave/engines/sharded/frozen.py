@@ -1,7 +1,7 @@
-"""Frozen weights that equal the files they were loaded from: they have no snapshots, and are read again from there.
+"""Leaves frozen weights out of snapshots if they equal their files, and reads them again after a failure.
 
 Nothing is taken on trust. The job begins by comparing each shard with its file. After each step, digests tell whether
-the script has changed one, which then gets snapshots like any other tensor. Whenever the shards are cut anew, the
+the script has changed one, which then gets snapshots like any other tensor. Whenever the model is resharded, the
 digests of what the workers read must add up to those that the job began with.
 
 Parameters are known by their numbers among those of all units.
@@ -120,7 +120,7 @@ class FrozenShard:
 
     Attributes:
         own_digest: the digest of the shard.
-        whole_digest: the digest of the whole parameter.
+        whole_digest: the digest of the unsharded parameter.
     """
 
     leaf: ShardedLeaf

@@ -1,4 +1,7 @@
-"""Lets parameters of FSDP2 be unsharded for a while. Scripts hold them, so they remain the same objects."""
+"""Unshards FSDP2 parameters for a while, as DeepSpeed's `GatheredParameters` does.
+
+Scripts hold references to these parameters, so they remain the same objects.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -29,7 +32,7 @@ GATHERED_PARAMETERS = Patch(
 )
 NAME = "GatheredParameters"
 
-_open = dict[int, tuple[Any, torch.Tensor]]()  # by id: a sharded parameter, and the whole tensor that it stands for
+_open = dict[int, tuple[Any, torch.Tensor]]()  # by id: a sharded parameter, and its unsharded copy
 
 
 class _Gathered(DTensor):

@@ -1,4 +1,4 @@
-"""How workers share a model: replicas of shards, each of which belongs to a model-parallel group (pure)."""
+"""Arranges the workers of a job in replicas, shards and model-parallel groups (pure)."""
 
 import math
 from collections import Counter
@@ -107,7 +107,7 @@ class Grid:
     def all_axes(self) -> tuple[str, ...]:
         return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
 
-    def rows_axes(self, num_shards: int) -> str:
+    def shard_axes(self, num_shards: int) -> str:
         """Return the axes of the workers among which a tensor with so many shards is sharded.
 
         With expert parallelism, experts and dense layers are sharded among different workers.
@@ -117,15 +117,15 @@ class Grid:
         return "dense shards" if num_shards * self.tensor == self.num_parts else "expert shards"
 
     @property
-    def all_rows_axes(self) -> list[str]:
+    def all_shard_axes(self) -> list[str]:
         degrees = self.degrees if self.experts > 1 else [self.tensor]
-        return [self.rows_axes(self.num_parts // partners) for partners in degrees]
+        return [self.shard_axes(self.num_parts // partners) for partners in degrees]
 
     @property
     def carried_axes(self) -> list[str]:
         """The axes along which NCCL connects the workers: those that the engine and usual device meshes need."""
         of_data = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
-        wanted = *self.all_rows_axes, "replicas", *self.inner_axes, *of_data
+        wanted = *self.all_shard_axes, "replicas", *self.inner_axes, *of_data
         return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Guards against the use of sharded tensors that don't hold what the script takes them for."""
+"""Raises errors where a script would use an invalid sharded tensor, or mix the shards of different blocks."""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -58,8 +58,8 @@ class BatchGradients:
             remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
             raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
         if self._expected.pop(parameter):
-            rows = own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
-            parameter.grad = with_rows(rows.new_empty(()).expand_as(rows), parameter)
+            shard = own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
+            parameter.grad = with_rows(shard.new_empty(()).expand_as(shard), parameter)
             self._watched[parameter] = parameter.grad
             watch_use(parameter.grad, partial(_refuse_gradient, parameter))
 
@@ -150,16 +150,16 @@ class UnkeptTensors:
         tensors = filter(self._kept.is_sharded, all_dtensors())
         return [(tensor, numbers.get(memory_of(tensor))) for tensor in tensors]
 
-    def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, rows_move: bool) -> None:
+    def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, shards_move: bool) -> None:
         """Point the aliases of kept tensors, as in a `state_dict()`, to the resharded tensors.
 
-        If `rows_move`, all other sharded tensors are invalid, and raise when they are used.
+        If `shards_move`, all other sharded tensors are invalid, and raise when they are used.
         """
         renewed = [*self._parameters(), *state]
         for tensor, number in aliases:
             if number is not None:
                 point_to(tensor, renewed[number])
-            elif rows_move:
+            elif shards_move:
                 watch_use(tensor, partial(_refuse_unkept, tuple(tensor.shape)))
 
     def _parameters(self) -> list[torch.Tensor]:
@@ -177,7 +177,7 @@ def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:
 
 
 def check_same_block(member: Member, group: Group, activity: str) -> None:
-    """Raise LaunchError if a neighbour does something else: a collective would mix the shards of two blocks.
+    """Raise LaunchError if a neighbour's next collective is for another block, as that would mix their shards.
 
     If any workers differ, two neighbours do, and no collective completes without them. So this takes one message,
     whatever the size of the job.

@@ -1,4 +1,4 @@
-"""Whether the larger shards of fewer workers fit on their devices, and the wait for replacements if they don't.
+"""Decides whether the larger shards of fewer workers fit on their devices, and waits for replacements if not.
 
 The survivors restore the state in any case, if need be on the host, so that they can save it and survive a further
 failure. They wait between two steps, where a replacement joins as it always does.
@@ -44,17 +44,17 @@ class Footprint:
     accumulates: bool
 
 
-def fit_of(wanted: Footprint, proven: Footprint, spare_bytes: int) -> Fit:
+def fit_of(wanted: Footprint, measured: Footprint, spare_bytes: int) -> Fit:
     """Return what a device has room for with the `wanted` footprint.
 
-    `proven` is the footprint of a step that has left `spare_bytes` of the device unused.
+    `measured` is the footprint of a step that has left `spare_bytes` of the device unused.
     """
-    state_growth = wanted.state_bytes - proven.state_bytes
-    growth = state_growth + wanted.sums_bytes - proven.sums_bytes
-    beside_activations = proven.sums_bytes if wanted.accumulates and not proven.accumulates else 0
+    state_growth = wanted.state_bytes - measured.state_bytes
+    growth = state_growth + wanted.sums_bytes - measured.sums_bytes
+    beside_activations = measured.sums_bytes if wanted.accumulates and not measured.accumulates else 0
     if MARGIN * growth + beside_activations <= spare_bytes:
         return Fit.STEP
-    return Fit.STATE if MARGIN * state_growth <= spare_bytes + proven.sums_bytes else Fit.NOTHING
+    return Fit.STATE if MARGIN * state_growth <= spare_bytes + measured.sums_bytes else Fit.NOTHING
 
 
 class Headroom:
@@ -70,7 +70,7 @@ class Headroom:
         self._loop = engine.loop
         self.fit = Fit.STEP
         self._peak_bytes = 0
-        self._proven_grid: Grid | None = None  # with the fewest shards in which this worker has completed a step
+        self._measured_grid: Grid | None = None  # with the fewest shards in which this worker has completed a step
 
     def note_peak(self) -> None:
         """Record the device's peak memory. Scripts reset the device's own statistics when they log them."""
@@ -80,7 +80,7 @@ class Headroom:
         """Record a completed step's peak memory and grid, from which the need of larger shards is estimated."""
         self.note_peak()
         grid = self._engine.grid
-        self._proven_grid = min(self._proven_grid or grid, grid, key=lambda grid: (grid.shards, grid.size))
+        self._measured_grid = min(self._measured_grid or grid, grid, key=lambda grid: (grid.shards, grid.size))
 
     def decide(self, snapshot: ShardVersion) -> None:
         """Agree on what the devices have room for with this snapshot's shards, and set `fit`. Collective.
@@ -89,7 +89,7 @@ class Headroom:
         """
         if self._member.device == CPU:
             return
-        reports = gather_json(self._loop.workers.group, [self._own_fit(snapshot), self._proven_grid is not None])
+        reports = gather_json(self._loop.workers.group, [self._own_fit(snapshot), self._measured_grid is not None])
         has_lacked_room = self.fit is not Fit.STEP
         self.fit = Fit(min([fit for fit, is_measured in reports if is_measured] or [fit for fit, _ in reports]))
         if has_lacked_room and self.fit is Fit.STEP:
@@ -106,7 +106,7 @@ class Headroom:
             return Fit.STEP
         self.note_peak()
         spare_bytes = max(0, usable_memory(device) - self._peak_bytes)
-        if self._proven_grid is None:
+        if self._measured_grid is None:
             spare_bytes = min(spare_bytes, int(UNMEASURED_SHARE * total_bytes))
         trained = [weight for weight in engine.kept.parameters() if is_sharded(weight) and weight.requires_grad]
         dtype = dtype_of_sums(engine.gradients.numerics, device)
@@ -121,7 +121,7 @@ class Headroom:
                 accumulates=self._loop.request.batches_per_step > grid.size // grid.partners * grid.batches,
             )
 
-        return fit_of(footprint(engine.grid), footprint(self._proven_grid or engine.script_grid), spare_bytes)
+        return fit_of(footprint(engine.grid), footprint(self._measured_grid or engine.script_grid), spare_bytes)
 
     def must_wait(self) -> bool:
         """Return whether the workers must wait for a replacement, between two steps, as a step would not fit.

@@ -1,4 +1,4 @@
-"""Host memory for flat shards. It serves step after step, and other workers of the node can map it."""
+"""Allocates host memory for snapshots, which later steps reuse and other workers of the node can map."""
 
 import mmap
 import os
@@ -80,7 +80,7 @@ class _Buffer:
 
 
 class ShardMemory:
-    """Gives the memory of shards that nobody uses any more to new ones: new pages take many times as long as a copy.
+    """A pool of host buffers for flat shards; allocating new pages takes many times as long as a copy.
 
     Args:
         device: returns the device for which the memory is pinned.

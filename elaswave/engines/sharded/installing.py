@@ -13,7 +13,7 @@ from elaswave.engines.sharded.fsdp.in_place import end_passes, reshard_units
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.loading import filled, free_shards
 from elaswave.engines.sharded.process_group import JobGroup
-from elaswave.engines.sharded.shards import ShardRows, SplitState
+from elaswave.engines.sharded.shards import LocalShards, SplitState
 from elaswave.errors import ConfigError
 from elaswave.script.loop.state import load_state
 from elaswave.state.states import ShardedLeaf, marked_leaves
@@ -42,7 +42,7 @@ class Installer:
         group = self._loop.workers.group
         snapshot = self._shards.committed()
         aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == snapshot.leaves else [])
-        rows_move = bool(self._shards.sharded_for) or not self.has_same_place
+        shards_move = bool(self._shards.sharded_for) or not self.has_same_place
         end_passes(engine.kept.units)
         device = CPU if engine.headroom.fit is Fit.NOTHING else engine.kept.device
         free_shards(engine.kept, [tensor for tensor, _ in aliases], device)
@@ -53,7 +53,7 @@ class Installer:
         unsharded = self._shards.frozen_weights.restore(snapshot.frozen, unsharded)
         self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self._shards.present_state().tensors
-        engine.unkept.renew(aliases, new_tensors, rows_move=rows_move)
+        engine.unkept.renew(aliases, new_tensors, shards_move=shards_move)
         self._shards.note_live(new_tensors)
 
     def install_again(self) -> None:
@@ -91,4 +91,6 @@ class Installer:
     def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
         """Put a state into the objects of the script."""
         rank = self._loop.workers.group.rank
-        load_state(self._loop, filled(self._engine.kept, unsharded, ShardRows(shard, leaves, self._engine.grid, rank)))
+        load_state(
+            self._loop, filled(self._engine.kept, unsharded, LocalShards(shard, leaves, self._engine.grid, rank))
+        )

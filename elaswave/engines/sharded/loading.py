@@ -13,7 +13,7 @@ from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import ShardRows, split_state
+from elaswave.engines.sharded.shards import LocalShards, split_state
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
 from elaswave.state import states
@@ -34,8 +34,8 @@ def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torc
         free_parameter(part, device)
 
 
-def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> Any:
-    """Return a loadable state: `unsharded`, with its placeholders ("marks") replaced by sharded tensors from `rows`.
+def filled(kept: ShardedKept, unsharded: Mapping[str, Any], shards: LocalShards) -> Any:
+    """Return a loadable state: `unsharded`, with its placeholders replaced by sharded tensors from `shards`.
 
     Weights are copied straight into their parameters, so that the device doesn't hold them twice.
     """
@@ -45,12 +45,12 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], rows: ShardRows) -> 
     kinds = kinds_of(kept.units)
 
     def new_tensor(number: int, leaf: ShardedLeaf) -> torch.Tensor:
-        return dtensor_for(rows.copy_on(device, number), leaf, kinds)
+        return dtensor_for(shards.copy_on(device, number), leaf, kinds)
 
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _marked_weights(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
-            weights[number] = with_rows(copy_in_pieces(own_rows(weight), rows[number]), weight)
+            weights[number] = with_rows(copy_in_pieces(own_rows(weight), shards[number]), weight)
     return states.replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )

@@ -1,8 +1,8 @@
 """Sharded master weights of a model that stays unsharded, as with ZeRO-1 and 2; `whole_weights` trains such models.
 
 Optimizers, snapshots and checkpoints have the masters, under the names of the model's parameters. They have the fields
-of FSDP2's units and parameters that the engine reads, so it treats both alike. Between steps each whole weight equals
-its master, rounded: it needs no snapshot.
+of FSDP2's units and parameters that the engine reads, so it treats both alike. Between steps each unsharded weight
+equals its master, rounded: it needs no snapshot.
 """
 
 import math
@@ -30,7 +30,7 @@ BUCKETS = 64  # of a model, so that the buffers of one take little memory beside
 BUCKET_MIN = 1 << 14  # elements
 BUCKET_MAX = 1 << 27
 
-_by_whole: "WeakValueDictionary[int, Master]" = WeakValueDictionary()
+_by_weight: "WeakValueDictionary[int, Master]" = WeakValueDictionary()
 
 
 class Master:
@@ -63,37 +63,37 @@ class Master:
         self.sharded_param: Any = nn.Parameter(self._new_shard(), whole.requires_grad)
         self._version = self.sharded_param._version
         if not self.is_view:
-            own_rows(self.sharded_param).copy_(self._rows_in(given))
-        _by_whole[id(whole)] = self
+            own_rows(self.sharded_param).copy_(self._shard_in(given))
+        _by_weight[id(whole)] = self
 
-    def _rows_in(self, whole: torch.Tensor) -> torch.Tensor:
+    def _shard_in(self, whole: torch.Tensor) -> torch.Tensor:
         rows = rows_of(len(whole), self.mesh_info.shard_mesh_size, self.mesh_info.shard_mesh_rank)
         return whole.data[rows.start : rows.stop]
 
     def _new_shard(self) -> DTensor:
         """Return this worker's shard of the unsharded weight as a DTensor, and set the sizes that FSDP2 would have."""
         shape = self.whole.shape
-        rows = self._rows_in(self.whole).to(self.device, self._dtype)
-        self.sharded_size = rows.shape
+        shard = self._shard_in(self.whole).to(self.device, self._dtype)
+        self.sharded_size = shard.shape
         self.padded_sharded_param_size = _padded_shard(shape, self.mesh_info.shard_mesh_size)
-        return on_mesh(rows, shape, self.mesh_info.mesh)
+        return on_mesh(shard, shape, self.mesh_info.mesh)
 
     @property
     def is_view(self) -> bool:
-        return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._rows_in(self.whole))
+        return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._shard_in(self.whole))
 
-    def recut(self, mesh_info: Any) -> None:
+    def reshard_for(self, mesh_info: Any) -> None:
         """Reshard the master in place for other members, from the values of the unsharded weight."""
         self.mesh_info = mesh_info
         self.sharded_param.grad = None
         point_to(self.sharded_param, self._new_shard())
 
     def publish(self) -> None:
-        """Copy the changed master into this worker's rows of the unsharded weight, and mark the other rows as stale."""
+        """Copy the changed master into this worker's shard of the unsharded weight, and mark that weight as stale."""
         self.is_stale = True
         self._version = self.sharded_param._version
         if not self.is_view:
-            self._rows_in(self.whole).copy_(own_rows(self.sharded_param))
+            self._shard_in(self.whole).copy_(own_rows(self.sharded_param))
 
     def adopt_changes(self) -> None:
         """Copy the elements that the script has changed in the unsharded weight into the master.
@@ -105,13 +105,13 @@ class Master:
             self.publish()
         elif not self.is_view:
             shard = own_rows(self.sharded_param)
-            rows = self._rows_in(self.whole).to(shard.device)
+            rows = self._shard_in(self.whole).to(shard.device)
             shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
 
     def assign(self, value: torch.Tensor) -> None:
         """Set both the unsharded weight and the master from an unsharded tensor."""
         self.whole.data.copy_(value.detach())
-        own_rows(self.sharded_param).copy_(self._rows_in(value))
+        own_rows(self.sharded_param).copy_(self._shard_in(value))
 
     def follow_freezing(self) -> None:
         """Give the unsharded weight and the master the same `requires_grad`, following the one that has changed.
@@ -192,12 +192,12 @@ def remove_masters(model: nn.Module) -> None:
     """Free a model's master weights after its training, which leaves it a plain unsharded model."""
     for bucket in buckets_by_model.pop(model, ()):
         for master in bucket.fsdp_params:
-            del _by_whole[id(master.whole)]
+            del _by_weight[id(master.whole)]
             free_parameter(master, master.device)
 
 
 def master_of(parameter: Any) -> Master | None:
-    return _by_whole.get(id(parameter))
+    return _by_weight.get(id(parameter))
 
 
 def optimized(parameter: Any) -> Any:
@@ -209,9 +209,9 @@ def optimized(parameter: Any) -> Any:
 def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -> Iterator[None]:
     """Let models have their masters as parameters in this context, as if FSDP2 had sharded them.
 
-    With `are_written`, the masters are published at its end.
+    With `are_written`, the masters are copied into the unsharded weights at its end.
     """
-    tables = [module._parameters for model in models if _by_whole for module in model.modules()]
+    tables = [module._parameters for model in models if _by_weight for module in model.modules()]
     places = [(table, name, master) for table in tables for name in table if (master := master_of(table[name]))]
     for table, name, master in places:
         table[name] = master.sharded_param
@@ -225,9 +225,9 @@ def showing_masters(models: Iterable[nn.Module], *, are_written: bool = False) -
 
 
 def fill_from_owners(workers: CollectiveGroup, wholes: Sequence[torch.Tensor]) -> None:
-    """Fill unsharded tensors of one dtype with the rows that each worker has of them, by an all-gather.
+    """Fill unsharded tensors of one dtype with the local shards of all workers, by an all-gather.
 
-    This worker's own rows stay, even if the gather fails.
+    This worker's own shard stays, even if the gather fails.
     """
     if workers.size == 1:
         return

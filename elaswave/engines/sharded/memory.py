@@ -1,4 +1,4 @@
-"""The device and host memory that a worker of a sharded job needs, without activations (pure).
+"""Estimates the device and host memory that a worker of a sharded job needs, without activations (pure).
 
 The check before the first step and `elaswave plan` both go by these formulas.
 """
@@ -24,7 +24,7 @@ class ModelSize:
             has it.
         trained_elements: the number of elements that have gradients; `block_elements`: the most that are reduced
             together.
-        whole_bytes: the size of the weights that each device has unsharded, as with ZeRO-2; `viewed_bytes`: the size of
+        unsharded_bytes: the size of the unsharded weights on each device, as with ZeRO-2; `viewed_bytes`: the size of
             the weights whose shards are views of these.
         is_offloaded: weights and state lie on the host.
     """
@@ -34,7 +34,7 @@ class ModelSize:
     block_elements: float
     frozen_bytes: float = 0.0
     copied_frozen_bytes: float = 0.0
-    whole_bytes: float = 0.0
+    unsharded_bytes: float = 0.0
     viewed_bytes: float = 0.0
     is_offloaded: bool = False
 
@@ -55,7 +55,7 @@ def connection_bytes(shards: int, partners: int, per_node: int, numerics: Numeri
 def resident_bytes(model: ModelSize, shards: int) -> float:
     """Return the bytes that stay on a device between two steps."""
     sharded_bytes = 0.0 if model.is_offloaded else model.state_bytes + model.frozen_bytes - model.viewed_bytes
-    return model.whole_bytes + sharded_bytes / shards
+    return model.unsharded_bytes + sharded_bytes / shards
 
 
 def device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:

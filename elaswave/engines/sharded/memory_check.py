@@ -1,4 +1,4 @@
-"""Tells a sharded job before its first step that it won't fit. All workers judge the same gathered figures."""
+"""Checks before the first step that a sharded job fits in memory. All workers judge the same gathered figures."""
 
 import math
 from collections import Counter
@@ -59,7 +59,10 @@ def check_hosts(engine: "ShardedEngine") -> None:
 
 
 def check_devices(engine: "ShardedEngine") -> None:
-    """Raise ConfigError if a step exceeds a device, unless an unedited script can narrow its sums. Collective."""
+    """Raise ConfigError if a step exceeds a device's memory. Collective.
+
+    An unedited script gets compact gradient sums instead, where these help.
+    """
     member = engine.member
     _, first_unit = engine.kept.units[0]
     capacity = min(gather_json(engine.loop.workers.group, devices.memory(first_unit.device).total_bytes))
@@ -153,7 +156,7 @@ def size_of_weights(engine: "ShardedEngine") -> ModelSize:
         block_elements=max(blocks),
         frozen_bytes=frozen_bytes,
         copied_frozen_bytes=max(0, frozen_bytes - in_files) if engine.rows.have_copies else 0,
-        whole_bytes=sum(master.whole.nbytes for master in masters),
+        unsharded_bytes=sum(master.whole.nbytes for master in masters),
         viewed_bytes=sum(master.whole.nbytes for master in masters if master.whole.dtype == master.sharded_param.dtype),
         is_offloaded=engine.kept.device == devices.CPU,
     )

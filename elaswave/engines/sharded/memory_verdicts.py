@@ -1,4 +1,4 @@
-"""What becomes of a sharded job whose memory is short, and which option would fit (pure).
+"""Decides what happens to a sharded job that is short of memory, and finds which option would fit (pure).
 
 Only a lower bound refuses a job. Warnings, advice and the choice of sums go by the expected peak.
 """

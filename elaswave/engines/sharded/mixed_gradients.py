@@ -1,10 +1,10 @@
-"""Weights of batches under context or expert parallelism, which mixes the gradients of a model-parallel group.
+"""Weighs batches under context or expert parallelism, which mixes the gradients of a model-parallel group.
 
 A worker's gradients come from the losses of its whole group, and can't be weighed apart afterwards. So each backward
 pass begins with its loss's share of the group's mean weight, and the sums get that mean. With equal weights, the pass
 is the script's own.
 
-That needs gradients in proportion to the loss. So the determinism check (the "proof") of a batch begins its first pass
+That needs gradients in proportion to the loss. So the determinism check of a batch begins its first pass
 with twice the share, and halves the weight: the bits are the same, unless some function injects a gradient of its own.
 An adapter that knows such a function passes the factor on to it.
 """
@@ -55,7 +55,7 @@ class Weights(NamedTuple):
 class MixedGradients:
     """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
 
-    The engine calls the methods that have the names of its own.
+    The engine's hooks, such as `after_batch`, call the methods of the same name.
 
     Attributes:
         tell_factor: a callback that gets the factor of a batch's losses, before each backward pass.

@@ -1,4 +1,4 @@
-"""Takes a module's own parameters as its state if its `state_dict()` hooks compute, as to split a fused layer.
+"""Takes a module's state without the `state_dict()` hooks that compute, such as one that splits a fused layer.
 
 A state is taken after every step, and must be this worker's own shards: a hook that gathers would need all others.
 """

@@ -12,7 +12,7 @@ from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.fsdp.plain_optimizers import has_step_hooks
 from elaswave.engines.sharded.optimizers import StepCallbacks
-from elaswave.engines.sharded.shards import ShardRows, packed_on_device
+from elaswave.engines.sharded.shards import LocalShards, packed_on_device
 from elaswave.engines.sharded.twins import Numbers, StepDigests, Twins, add_digest, outvoted, sampled_parameters
 from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import Digests
@@ -50,13 +50,13 @@ class Neighbours:
         grid = engine.grid
         rank = engine.kept.rank
         copies = {
-            owner: ShardRows(snapshot.shards[grid.part_of(owner)], snapshot.leaves, grid, owner)
+            owner: LocalShards(snapshot.shards[grid.part_of(owner)], snapshot.leaves, grid, owner)
             for owner, holder in snapshot.routes
             if holder == rank
         }
         own_gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
         leaves = [leaf_of(gradient, grid.degrees) for gradient in own_gradients]
-        gradients = {owner: ShardRows.empty(leaves, grid, owner, device) for owner in copies}
+        gradients = {owner: LocalShards.empty(leaves, grid, owner, device) for owner in copies}
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
@@ -96,7 +96,7 @@ class Neighbours:
         part_of = self._engine.grid.part_of
         step_digests = list[StepDigests]()
         for call, (owners, digests) in enumerate(self._verified):
-            results = defaultdict(int, digests.results())  # a worker may have no rows
+            results = defaultdict(int, digests.results())  # a worker's shard may be empty
             step_digests += [
                 StepDigests(call, part_of(owner), results[owner, "inputs"], results[owner, "outputs"])
                 for owner in owners

@@ -78,7 +78,7 @@ class Alone:
 class JobGroup(ElasticProcessGroup):
     """A torch process group of all members with the state, or of those along some `axes` of their `Grid`.
 
-    Within a step, operations never fail: if a member is lost, they return at once with worthless values, see `Alone`.
+    Within a step, operations never fail: if a worker fails, they return at once with worthless values, see `Alone`.
     """
 
     def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:

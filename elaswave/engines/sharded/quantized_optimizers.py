@@ -1,7 +1,7 @@
 """Optimizers that quantize their state in blocks: those of bitsandbytes, and torchao's Adam in 8 and 4 bits.
 
-Blocks span the rows of several workers, so `whole_steps` steps whole parameters, with the bits of one process. No trial
-would tell that: these optimizers quantize only large parameters. Between steps the codes are sharded like their
+Blocks span the shards of several workers, so `whole_steps` steps unsharded parameters, with the bits of one process. No
+trial would tell that: these optimizers quantize only large parameters. Between steps the codes are sharded like their
 parameter, and every worker has the scales of all blocks.
 """
 
@@ -38,7 +38,7 @@ TORCHAO_CLASSES = ("Adam8bit", "AdamW8bit", "Adam4bit", "AdamW4bit")
 MOMENTS = ("exp_avg", "exp_avg_sq", "max_exp_avg_sq")  # only the first is signed, and only AMSGrad has the last
 CODES, SCALES = "_codes", "_scales"  # follow the name of a moment
 
-Wholes = Mapping[nn.Parameter, nn.Parameter]  # that this worker steps, by sharded parameter
+UnshardedParameters = Mapping[nn.Parameter, nn.Parameter]  # that this worker steps, by sharded parameter
 
 
 class Bitsandbytes:
@@ -53,7 +53,7 @@ class Bitsandbytes:
         optimizer.is_paged = False  # it would keep the whole state of the first step for good
 
     @contextmanager
-    def stepping(self, wholes: Wholes) -> Iterator[None]:
+    def stepping(self, wholes: UnshardedParameters) -> Iterator[None]:
         """Let the unsharded copies have the settings of their sharded parameters in this context.
 
         Enter it while the optimizer's groups still have the sharded parameters.
@@ -90,7 +90,7 @@ class Torchao:
         _undo_casts(optimizer)
 
     @contextmanager
-    def stepping(self, wholes: Wholes) -> Iterator[None]:
+    def stepping(self, wholes: UnshardedParameters) -> Iterator[None]:
         """Build the quantized moments from their codes and scales for this context, and take them apart after it."""
         states = self._optimizer.state
         for whole in wholes.values():

@@ -66,7 +66,7 @@ class Recovery:
         loop = self._loop
         vacancy = engine.vacancy
         if vacancy.lacking:
-            self._keep_places()
+            self._open_vacancy()
             return
         is_inside_step = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or vacancy.is_open
         is_outside_steps = bool(self._shards.sharded_for) and self._shards.have_copies and not is_inside_step
@@ -210,7 +210,7 @@ class Recovery:
             self._loop.script.return_to_step()
             engine.endings.save_and_restart(LEFT_TOO_SOON)
 
-    def _keep_places(self) -> None:
+    def _open_vacancy(self) -> None:
         """Agree on the state to go back to while a model-parallel group is incomplete, without resharding it.
 
         Where no replacement can join, that group leaves. If the job can't do without it, all restart.
@@ -223,7 +223,7 @@ class Recovery:
         own_report = {**self._report(), **vacancy.report()}
         reports = gather_json(loop.workers.group, own_report)
         if not have_snapshots(reports):
-            self._begin_with_whole_groups()
+            self._begin_with_complete_groups()
         plan = engine.restorer.choose_state(reports, LOST_WITH_HOLDERS)
         can_wait = vacancy.can_wait(plan, reports)
         if not can_wait and vacancy.can_shrink(plan):
@@ -248,7 +248,7 @@ class Recovery:
             engine.endings.save_and_restart(why)
         engine.endings.save_and_end(f"{why}, and no replacement is coming")
 
-    def _begin_with_whole_groups(self) -> NoReturn:
+    def _begin_with_complete_groups(self) -> NoReturn:
         """Handle an incomplete group before the first snapshot: await a new worker, or let that group leave.
 
         Raises Unrecoverable if no group is complete.

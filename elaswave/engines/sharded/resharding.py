@@ -23,7 +23,7 @@ def unit_sizes(leaves: Sequence[ShardedLeaf]) -> tuple[int, ...]:
     return tuple(leaf.num_bytes for leaf in leaves for _ in range(leaf.partners))
 
 
-class RowShards(Sequence[Ranges]):
+class ShardRanges(Sequence[Ranges]):
     """The ranges of bytes of each part, which are computed when they are first needed."""
 
     def __init__(self, leaves: Sequence[ShardedLeaf], grid: Grid) -> None:
@@ -64,7 +64,7 @@ class RowShards(Sequence[Ranges]):
 @lru_cache(maxsize=4)
 def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
     """Return which bytes of a state each worker's flat shard has; `leaves` describe the state's sharded tensors."""
-    shards = RowShards(leaves, grid)
+    shards = ShardRanges(leaves, grid)
     return Layout(
         unit_sizes=shards.unit_sizes,
         num_shards=grid.num_parts,
@@ -102,8 +102,8 @@ def transfers_of(
     """Return the ranges of bytes that one worker keeps, receives and sends in a resharding, in ascending order.
 
     Args:
-        holders: for each part of the old cut, the ids of the workers that have it; they take turns.
-        grid: the grid of the new cut.
+        holders: for each part of the old sharding, the ids of the workers that have it; they take turns.
+        grid: the grid of the new sharding.
         receivers: by rank, the ids of the workers that lack their new shard.
     """
     old_grid = grid_of_parts(len(holders), grid.partners)
@@ -122,9 +122,9 @@ def transfers_of(
         Transfer(source=source_of(old_part, rank), destination=worker_id, shard=old_part, start=start, stop=stop)
         for rank in receivers
         if receivers[rank] == worker_id
-        for old_part, (start, stop) in RowShards(leaves, grid).overlaps(grid.part_of(rank), old_grid.shards)
+        for old_part, (start, stop) in ShardRanges(leaves, grid).overlaps(grid.part_of(rank), old_grid.shards)
     ]
-    old_shards = RowShards(leaves, old_grid)
+    old_shards = ShardRanges(leaves, old_grid)
     outgoing = [
         Transfer(source=worker_id, destination=receiver, shard=old_part, start=start, stop=stop)
         for old_part, its_holders in enumerate(holders)

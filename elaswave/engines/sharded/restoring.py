@@ -98,7 +98,7 @@ class Restorer:
         decision = newest(self._loop.workers.ids, reports)
         if isinstance(decision, ring.LostState):
             if self._loop.workers.all_begin:
-                self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same rows
+                self._loop.waiting.await_view(NEEDS_FIRST_SHARDS)  # a new worker makes the same shard
             if self._member.training_index and not have_snapshots(reports):
                 # The model may depend on the results of earlier trainings, which a replay doesn't compute.
                 self._member.restart.go_back(LACKS_FIRST_SHARD, LaunchError(why_lost))
@@ -156,7 +156,7 @@ class Restorer:
         own_part = grid.part_of(dist.get_rank())
         shards = {own_part: packed(tensors)}
         if self._member.restart.checkpoint:
-            # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
+            # The shard of the worker that was left out is missing, and the checkpoint replaces all in any case.
             sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
             shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards
         return ShardVersion(

@@ -1,4 +1,4 @@
-"""Names plain tensors that the script carries from step to step, and that a failure or a resume would spoil."""
+"""Warns of plain tensors that the script carries from step to step, and that a failure or a resume would spoil."""
 
 import weakref
 from collections.abc import Iterator

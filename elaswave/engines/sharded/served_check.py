@@ -1,4 +1,4 @@
-"""One worker recomputes a new worker's batch, and the others only serve it their shards.
+"""Checks a new worker by letting one worker recompute its batch, while the others only send their shards.
 
 A batch needs the shards of all workers. They could all compute one, but on CPUs they take cores and bandwidth from each
 other. So the checker names each block that it gathers, and the others have FSDP2 prepare their part of it.
@@ -57,7 +57,7 @@ class ServedCheck:
 
     @property
     def is_on(self) -> bool:
-        """Whether this worker serves, or its script computes the batch that the others serve."""
+        """Whether such a check is under way, with this worker as the checker or as a sender of shards."""
         return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:

@@ -1,7 +1,7 @@
 """The sharded state after a step as one worker holds it: its own shard, and copies of other workers' shards.
 
 In a state, which is a nested value, a mark takes the place of each sharded tensor, see `split_state`; every worker
-has the rest. A worker's local shards of all tensors (its "rows") are one flat shard of bytes, so `zero` plans and
+has the rest. A worker's local shards of all tensors are one flat shard of bytes, so `zero` plans and
 carries out their moves. Of each tensor, the rows of the first tensor-parallel partner are followed by those of the
 others.
 """
@@ -94,7 +94,7 @@ def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int, partners: int
     return largest_shard(leaves, shards_of_buffers(num_shards) * partners)
 
 
-class RowBytes(Sequence[torch.Tensor]):
+class ShardBytes(Sequence[torch.Tensor]):
     """Byte views of some local shards, the `rows`. A view is made when it is first needed; a digest needs none."""
 
     def __init__(self, rows: list[torch.Tensor]) -> None:
@@ -110,9 +110,9 @@ class RowBytes(Sequence[torch.Tensor]):
         return self._views[number]
 
 
-def pieces_of(tensors: Sequence[torch.Tensor]) -> RowBytes:
+def pieces_of(tensors: Sequence[torch.Tensor]) -> ShardBytes:
     """Return the bytes of this worker's local shards, one piece for each range of its `layout`."""
-    return RowBytes([*filter(torch.Tensor.numel, map(local_of, tensors))])
+    return ShardBytes([*filter(torch.Tensor.numel, map(local_of, tensors))])
 
 
 def pack_into(shard: torch.Tensor, pieces: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -149,27 +149,27 @@ def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return packed(tensors) if tensors[0].is_cpu else torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
 
 
-def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
+def _local_shapes(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
     return [(len(rows_in(leaf, grid, rank)), *leaf.partner_shape[1:]) for leaf in leaves]
 
 
-def _bytes_of_rows(leaves: Sequence[ShardedLeaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:
+def _local_sizes(leaves: Sequence[ShardedLeaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:
     return [math.prod(shape) * leaf.dtype.itemsize for leaf, shape in zip(leaves, shapes, strict=True)]
 
 
-class ShardRows:
+class LocalShards:
     """The local shard of each tensor within the flat `shard` of one rank, indexed by number of the tensor."""
 
     def __init__(self, shard: torch.Tensor, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> None:
         self.shard = shard
         self._leaves = leaves
-        self._shapes = _shapes_of_rows(leaves, grid, rank)
-        self.pieces = shard.split_with_sizes(_bytes_of_rows(leaves, self._shapes))
+        self._shapes = _local_shapes(leaves, grid, rank)
+        self.pieces = shard.split_with_sizes(_local_sizes(leaves, self._shapes))
         self._views = dict[int, torch.Tensor]()
 
     @classmethod
     def empty(cls, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int, device: torch.device) -> Self:
-        num_bytes = sum(_bytes_of_rows(leaves, _shapes_of_rows(leaves, grid, rank)))
+        num_bytes = sum(_local_sizes(leaves, _local_shapes(leaves, grid, rank)))
         return cls(scratch(num_bytes, torch.uint8, device), leaves, grid, rank)
 
     def __getitem__(self, number: int) -> torch.Tensor:
@@ -210,8 +210,10 @@ def with_shard(
     _, first_unit = units[0]
     device = first_unit.fsdp_params[0].sharded_param.device
     kinds = kinds_of(units)
-    rows = ShardRows(shard, leaves, grid, rank)
-    return states.replace_marks(unsharded, lambda number, leaf: dtensor_for(rows.copy_on(device, number), leaf, kinds))
+    local_shards = LocalShards(shard, leaves, grid, rank)
+    return states.replace_marks(
+        unsharded, lambda number, leaf: dtensor_for(local_shards.copy_on(device, number), leaf, kinds)
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -231,7 +233,7 @@ class ShardVersion:
         digests: the digests of the `shards`, as their owners have told them; empty for the state that the scripts have
             made.
         whole_digest: the digest of the whole state; see `whole_digest_of`.
-        is_interim: this version has no copies; those of the cut before stand in for them until the next commit.
+        is_interim: this version has no copies; the previous layout's stand in for them until the next commit.
     """
 
     step: int
@@ -257,7 +259,9 @@ class ShardVersion:
         word, ranges = words_of(self.leaves, self.grid, part)
         digests = Digests(read)
         if len(pieces) == len(ranges):
-            digests.add_pieces(_digested_pieces(word, ranges), pieces.rows if isinstance(pieces, RowBytes) else pieces)
+            digests.add_pieces(
+                _digested_pieces(word, ranges), pieces.rows if isinstance(pieces, ShardBytes) else pieces
+            )
         elif ranges:
             digests.add("", ranges, {"": pieces[0].view(word)})
         return digests
@@ -285,13 +289,13 @@ def whole_digest_of(digests: Sequence[int], grid: Grid) -> int | None:
     return of_replicas.pop() if len(of_replicas) == 1 else None
 
 
-def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
+def newest(worker_ids: Sequence[str], reports: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
     """Choose the newest state of which the members have all shards, and whose copies were complete on all.
 
-    `rows`: a report of each member. `has` lists the states that it holds, and `agreed` the keys of the states that it
-    knows to be complete.
+    `reports`: a report of each member. `has` lists the states that it holds, and `agreed` the keys of the states that
+    it knows to be complete.
     """
-    agreed = {tuple(key) for report in rows for key in report["agreed"]}
+    agreed = {tuple(key) for report in reports for key in report["agreed"]}
     return ring.choose(
         {
             worker: [
@@ -300,7 +304,7 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
                 if (step, cut) in agreed
                 for shard in shards
             ]
-            for worker, report in zip(worker_ids, rows, strict=True)
+            for worker, report in zip(worker_ids, reports, strict=True)
         }
     )
 

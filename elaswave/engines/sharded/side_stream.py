@@ -1,4 +1,4 @@
-"""Asynchronous collectives of a batch run in a stream of their own, beside the kernels that follow them."""
+"""Runs the asynchronous collectives of a batch in a stream of their own, beside the kernels that follow them."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

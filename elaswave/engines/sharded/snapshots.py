@@ -57,7 +57,7 @@ class Snapshots:
         self.memory = ShardMemory(lambda: engine.member.device)
         self.committed: ShardVersion | None = None
         self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
-        self._earlier: ShardVersion | None = None  # the same state in the cut before, while `committed` is interim
+        self._earlier: ShardVersion | None = None  # the same state in the old layout, while `committed` is interim
         self.transit: Transit | None = None
 
     # -- what is held ------------------------------------------------------------------------------------------

@@ -42,7 +42,7 @@ def patch_torch(engine: "ShardedEngine") -> None:
     """Replace the functions of torch that would depend on the number of workers, or wait for all of them."""
     torch_patches.distribute_alone()
     torch_patches.draw_as_one()
-    torch_patches.copy_by_row()
+    torch_patches.copy_locally()
     torch_patches.note_local_shards(engine.script_tensors.note_local)
     torch_patches.replace_reductions(engine.whole_tensors)
     torch_patches.replace_gathers(engine.whole_tensors)

@@ -1,4 +1,4 @@
-"""A sharded model and its optimizers in a framework's checkpoint: each worker writes its shard in the background."""
+"""Saves and loads a sharded model and its optimizers in a framework's checkpoint, each worker its own shard."""
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
@@ -10,7 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from elaswave.core.checkpoints import writers_of
-from elaswave.engines.sharded.checkpoints import RowSaver, checkpoint_part, read_rows
+from elaswave.engines.sharded.checkpoints import ShardSaver, checkpoint_part, read_flat_shard
 from elaswave.engines.sharded.frozen import whole_digest
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.fsdp.units import units_of
@@ -51,7 +51,7 @@ def save_shards(
     Args:
         others: further kept models by name, such as a reference that follows the trained one.
     """
-    saver = cast(RowSaver, engine.loop.saver)
+    saver = cast(ShardSaver, engine.loop.saver)
     checkpoints = engine.member.checkpoints
 
     def finish(_: Outcome, writing_s: float) -> None:
@@ -76,7 +76,7 @@ def save_shards(
 
 def settle_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
-    saver = cast(RowSaver, engine.loop.saver)
+    saver = cast(ShardSaver, engine.loop.saver)
     saver.wait()
     engine.collectives.check_all_do("waits for the shards of a checkpoint")
     engine.collectives.communicate(saver.settle_script_checkpoints)
@@ -131,7 +131,7 @@ def load_shards(
     stored = kept_file.read(folder, fills_marks=False)
     grid = grid_of(units)
     leaves = marked_leaves(stored)
-    shard = read_rows(folder, layout(leaves, grid), grid.part_of(dist.get_rank()))
+    shard = read_flat_shard(folder, layout(leaves, grid), grid.part_of(dist.get_rank()))
     state = with_shard(stored, leaves, shard, units, grid, dist.get_rank())
     with showing_masters([model, *others.values()], are_written=True):
         frozen = _load(folder, state, model, optimizers, others)

@@ -96,13 +96,13 @@ def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[
         num_nodes = len({nodes[peer] for peer in grid.ranks_along(axes, rank)})
         return num_nodes == 1 or (num_nodes == size and distance > 1)
 
-    return [*filter(suits, grid.all_rows_axes)]
+    return [*filter(suits, grid.all_shard_axes)]
 
 
 def _exchange_rows(
     workers: CollectiveGroup, rows: torch.Tensor, weight: float | None
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Send each worker its row; return by rank the rows for this worker, and the weights of their batches.
+    """Send each worker the gradients of its shard; return by rank those received, and the weights of their batches.
 
     Without a `weight` the batch doesn't count. Zeros are sent then, as no weight would make a NaN harmless.
     """
@@ -277,7 +277,7 @@ class ShardedSums(Scaled):
         def reduce_replicas(replicas: CollectiveGroup) -> None:
             results[1:] = [UnitSums(self._summed_over_replicas(replicas, results[0].values))]
 
-        if not self._carry(rows.device, reduce, self._grid().rows_axes(len(rows))):
+        if not self._carry(rows.device, reduce, self._grid().shard_axes(len(rows))):
             return
         if self._grid().replicas > 1 and not self._carry(rows.device, reduce_replicas, "replicas"):
             return
@@ -310,7 +310,7 @@ class ShardedSums(Scaled):
         """
         if not self._is_exact or rows.is_cpu or len(rows) == 1:
             return False
-        return self._grid().rows_axes(len(rows)) in self._with_direct_sends() and not self._is_audited()
+        return self._grid().shard_axes(len(rows)) in self._with_direct_sends() and not self._is_audited()
 
     def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
         """Return the gradients times the batch's weight, in float32.
@@ -350,7 +350,7 @@ class ShardedSums(Scaled):
             addends = rows.new_zeros(rows.shape, dtype=dtype)
         if workers.size == 1:
             return UnitSums(addends[0].clone() if addends is rows else addends[0], has_totals)
-        return UnitSums(self._reduce_scatter(workers, addends, self._grid().rows_axes(workers.size)), has_totals)
+        return UnitSums(self._reduce_scatter(workers, addends, self._grid().shard_axes(workers.size)), has_totals)
 
     def _summed_on_receipt(
         self, workers: CollectiveGroup, rows: torch.Tensor, columns: Sequence[Columns], weight: float | None
@@ -540,7 +540,7 @@ class MixedSums:
         self.sharded_sums = sharded
         self.parameters = [*whole.parameters, *sharded.parameters]
         self.device = whole.device
-        self._retained = list[tuple[list[torch.Tensor | None], float, bool]]()  # of the whole parameters, by batch
+        self._retained = list[tuple[list[torch.Tensor | None], float, bool]]()  # unsharded gradients, by batch
 
     exponents = property(lambda self: self._joined("exponents"))
     largest = property(lambda self: self._joined("largest"))

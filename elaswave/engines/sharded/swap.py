@@ -1,4 +1,4 @@
-"""A standby takes a failed worker's place in the very step that was hit, so that the shards keep their sizes.
+"""Lets a standby replace a failed worker within the interrupted step, so that the shards keep their sizes.
 
 The survivors wait in their recovery until it has replayed the past steps. It gets its shard before the step, as any new
 worker does, and the script's values at the next place that all have in common: the loop over the batches if the others

@@ -1,4 +1,4 @@
-"""Replacements for the functions of torch 2.13 to 2.16 that sum by worker, draw by worker, or wait for all.
+"""Replaces the functions of torch 2.13 to 2.16 that depend on the number of workers, or that wait for all workers.
 
 Scripts import public functions before they join a job, so the private ones that these call are replaced.
 """
@@ -88,7 +88,7 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
 def draw_as_one() -> None:
     """Let functions of `nn.init` draw for a sharded parameter as for an unsharded one, and keep the local shard.
 
-    On a CPU, torch would give every worker the same random numbers for other rows.
+    On a CPU, torch would give every worker the same random numbers for its shard.
     """
     for operation in (aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float):
         _handle(operation, partial(_draw, operation))
@@ -104,7 +104,7 @@ def _draw_truncated(tensor: Any, *arguments: Any, **options: Any) -> torch.Tenso
 
     torch draws again while any element is out of bounds, which a worker can't tell from its local shard.
     """
-    if isinstance(tensor.detach(), DTensor):  # a parameter that is gathered for now is whole
+    if isinstance(tensor.detach(), DTensor):  # a parameter that is gathered for now is unsharded
         return _draw(_torch_draw_truncated, tensor, *arguments, **options)
     return _torch_draw_truncated(tensor, *arguments, **options)
 
@@ -116,7 +116,7 @@ def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> D
     return tensor
 
 
-def copy_by_row() -> None:
+def copy_locally() -> None:
     """Let each worker run `copy_` on its local shard by itself.
 
     On a new mesh, torch would first work out anew how to do each copy.
@@ -153,7 +153,7 @@ def note_local_shards(note: Callable[[torch.Tensor], None]) -> None:
 
 
 @contextmanager
-def detaching_by_row() -> Iterator[None]:
+def detaching_locally() -> Iterator[None]:
     """Detach sharded tensors by their local shards in this context, for `state_dict()`.
 
     On a new mesh, torch would first work out anew how to detach a tensor of each shape.
@@ -166,7 +166,7 @@ def detaching_by_row() -> Iterator[None]:
 
 
 def distribute_alone() -> None:
-    """Let each worker take its part of its own tensor where torch would ask the first one: all have made the same."""
+    """Let each worker shard its own copy of a tensor, where torch would send the first worker's; all are equal."""
 
     def scatter(output: torch.Tensor, scatter_list: Any, mesh: DeviceMesh, mesh_dim: int = 0, **_: Any) -> None:
         output.copy_(scatter_list[mesh.get_local_rank(mesh_dim)])
@@ -249,7 +249,7 @@ def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
     return DTensor.from_local(local, like.device_mesh, [Replicate()] * like.device_mesh.ndim, run_check=False)
 
 
-# -- whole tensors and checkpoints ---------------------------------------------------------------------------------
+# -- unsharded tensors and checkpoints -----------------------------------------------------------------------------
 
 
 class Gathers(Protocol):
@@ -264,7 +264,7 @@ class Gathers(Protocol):
 
 
 _full_tensor = DTensor.full_tensor
-_whole_state = state_dict._maybe_full_or_cpu_state_dict
+_unsharded_state = state_dict._maybe_full_or_cpu_state_dict
 _save = state_dict_saver._save_state_dict
 _load = state_dict_loader._load_state_dict
 
@@ -282,8 +282,8 @@ def replace_gathers(gathers: Gathers) -> None:
 
     def whole_state(state: dict[str, Any], info: Any) -> dict[str, Any]:
         if not info.full_state_dict:
-            return _whole_state(state, info)
-        return gathers.gather(partial(_whole_state, state, info), only_first_gets=info.cpu_offload)
+            return _unsharded_state(state, info)
+        return gathers.gather(partial(_unsharded_state, state, info), only_first_gets=info.cpu_offload)
 
     def save(*arguments: Any, **options: Any) -> Any:
         _among_workers(options)

@@ -1,7 +1,8 @@
-"""A snapshot on its way from the device to its holders, chunk by chunk, while the device may compute.
+"""Copies a snapshot from the device to the workers that hold it, chunk by chunk, while the device may compute.
 
-Only the stream that computes reads the script's tensors: it copies each chunk into a stage, and other streams take it
-from there. So nothing races with a write of the script, and the digest of the stages is that of the bytes that arrive.
+Only the stream that computes reads the script's tensors: it copies each chunk into a staging buffer (a stage), and
+other streams take it from there. So nothing races with a write of the script, and the digest of the stages is that of
+the bytes that arrive.
 """
 
 from collections.abc import Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Twins: parameters that stand for the neighbours' shards in one step of an optimizer, beside the worker's own.
+"""Adds copies of the neighbours' shards (twins) to an optimizer for one step, to check the neighbours' results.
 
 An optimizer's result for a row depends on that row alone, see `optimizer_trials.steps_by_row`. So a twin gets the bits
 that its owner gets, and the script's settings, schedules and subclasses apply to both without anybody knowing them.
@@ -13,7 +13,7 @@ from torch import nn
 
 from elaswave.engines.sharded.fsdp.dtensors import own_rows
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
-from elaswave.engines.sharded.shards import ShardRows
+from elaswave.engines.sharded.shards import LocalShards
 from elaswave.script.kept import is_sharded
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, flat
@@ -55,13 +55,13 @@ class Twins:
         optimizer: torch.optim.Optimizer,
         parameters: Sequence[nn.Parameter],
         numbers: Numbers,
-        copies: Mapping[int, ShardRows],
-        gradients: Mapping[int, ShardRows],
+        copies: Mapping[int, LocalShards],
+        gradients: Mapping[int, LocalShards],
     ) -> None:
         self._optimizer = optimizer
         self.parameters = {owner: dict[int, nn.Parameter]() for owner in copies}
         group_of = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
-        shared_states = list[dict[str, Any]]()  # of the twins; what isn't cut by rows is still their parameters'
+        shared_states = list[dict[str, Any]]()  # of the twins; what isn't sharded is still their parameters'
         twins = list[tuple[nn.Parameter, Mapping[Any, torch.Tensor]]]()
         for index, parameter in enumerate(parameters):
             state = optimizer.state.get(parameter, {})

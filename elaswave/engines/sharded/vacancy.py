@@ -39,7 +39,7 @@ class Vacancy:
         self._member = engine.member
         self.plan: RestorePlan | None = None
         self.members: tuple[str, ...] = ()
-        self._node_ids = set[str]()  # when all groups were last whole
+        self._node_ids = set[str]()  # when all groups were last complete
 
     @property
     def is_open(self) -> bool:

@@ -1,4 +1,4 @@
-"""Steps of optimizers that need unsharded parameters, such as Muon: each parameter is stepped by one worker.
+"""Runs optimizers that need unsharded parameters, such as Muon: each parameter is stepped by one worker.
 
 The workers send it their shards of the weights, the gradient and the optimizer's state. It steps them with the script's
 own optimizer, and sends the new shards back. Between steps all is sharded, so snapshots and checkpoints cover it.
@@ -92,8 +92,8 @@ class WholeSteps:
             self._quantizers[optimizer] = quantizer
         elif steps_by_row(optimizer, exactly=exactly):
             return
-        elif obstacle := why_not_whole(optimizer):
-            reason = f"can't step each parameter of a sharded model by itself: {obstacle}"
+        elif why_not := why_not_whole(optimizer):
+            reason = f"can't step each parameter of a sharded model by itself: {why_not}"
             raise NotElastic("optimizer", type(optimizer).__name__, reason, "See docs/sharded.md#optimizers")
         before = optimizer.register_step_pre_hook(self._begin)
         self._hooks[optimizer] = before, optimizer.register_step_post_hook(lambda *_: self._endings.pop()())
@@ -177,7 +177,7 @@ class WholeStep:
         gathered = dict[int, tuple[nn.Parameter, dict[str, Any]]]()
         for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
             ranks = [(stepper + vote) % self._grid.size for vote in range(votes)]
-            whole, state = self._as_whole(parameter, partial(transfer.gather, ranks=ranks))
+            whole, state = self._as_unsharded(parameter, partial(transfer.gather, ranks=ranks))
             if self._rank in ranks:
                 gathered[number] = whole, state
         transfer.run(self._engine)
@@ -185,7 +185,7 @@ class WholeStep:
             self._wholes[number] = whole
             self._optimizer.state[whole] = state
 
-    def _as_whole(
+    def _as_unsharded(
         self, parameter: nn.Parameter, whole_of: Callable[[torch.Tensor], torch.Tensor]
     ) -> tuple[nn.Parameter, dict[str, Any]]:
         """Return a plain parameter with its gradient, and its state; `whole_of` unshards each sharded tensor."""
@@ -254,7 +254,7 @@ class WholeStep:
                 entries = self._optimizer.state.get(parameter, {}).values()
                 if not is_sharded(parameter) or parameter.grad is None or any(map(torch.is_tensor, entries)):
                     continue
-                whole, state = self._as_whole(parameter, _among_zeros)
+                whole, state = self._as_unsharded(parameter, _among_zeros)
                 if self._quantizer is None:
                     state = step_apart(self._optimizer, group, whole, state)
                 else:
@@ -264,7 +264,7 @@ class WholeStep:
 
 
 class Transfer:
-    """Collects what travels between shards and whole tensors; all workers ask for the same, in the same order."""
+    """A batch of gathers and scatters of sharded tensors; all workers plan the same ones, in the same order."""
 
     def __init__(self, grid: Grid, rank: int) -> None:
         self._grid = grid

@@ -1,4 +1,4 @@
-"""Results that need the shards of all workers: weights, norms and sums, unsharded tensors, distributed checkpoints.
+"""Computes what needs the shards of all workers: unsharded tensors, norms, sums and distributed checkpoints.
 
 Within a step, a failure makes the result invalid, and the step is offered again. Outside of steps nothing is offered
 again, so the survivors reshard the state, and repeat the call.
@@ -47,9 +47,9 @@ class Gather(AllGather):
         device = output_tensor.device
         self._engine.collectives.check_all_do(f"uses the sharded module {self._name} outside of job.share")
         self._engine.collectives.check_lockstep(f"gathers {self._name}")
-        axes = self._engine.grid.rows_axes(group.size())
+        axes = self._engine.grid.shard_axes(group.size())
         done = self._engine.collectives.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), axes)
-        if not done:  # this worker's rows stand in for all: zeros would become NaN where the model normalizes
+        if not done:  # this worker's shard stands in for all: zeros would become NaN where the model normalizes
             output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
 
 
@@ -59,7 +59,7 @@ class WholeTensors:
     See `torch_patches.Reductions` and `torch_patches.Gathers`.
 
     Attributes:
-        repeats: the present call is repeated if a member is lost.
+        repeats: the present call is repeated if a worker fails.
         writes: the script writes a distributed checkpoint, which must not have worthless values.
         receivers: ids of workers that alone have got unsharded tensors since the last step.
     """
@@ -108,10 +108,10 @@ class WholeTensors:
         engine = self._engine
 
         def own_numbers() -> list[list[float]]:
-            rows_by_group = [self._own_rows(group) for group in groups]
-            all_rows = [*chain(*rows_by_group)]
-            (on_host,) = engine.member.mesh.read([by_row(all_rows) if all_rows else torch.empty(0)])
-            sizes = [sum([rows.shape[0] for rows in tensors]) for tensors in rows_by_group]
+            shards_by_group = [self._local_values(group) for group in groups]
+            all_shards = [*chain(*shards_by_group)]
+            (on_host,) = engine.member.mesh.read([by_row(all_shards) if all_shards else torch.empty(0)])
+            sizes = [sum([rows.shape[0] for rows in tensors]) for tensors in shards_by_group]
             return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 
         def merge(parts: list[list[list[float]]]) -> list[list[float]]:
@@ -132,7 +132,7 @@ class WholeTensors:
         engine.collectives.check_not_ended("the norm or sum of a sharded tensor")
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
-    def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    def _local_values(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the non-empty local values that this worker contributes to a norm or sum of these tensors."""
         counted = self._kept.spoken_for(tensors)
         parts = [local_of(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]

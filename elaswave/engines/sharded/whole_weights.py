@@ -29,7 +29,8 @@ NO_BUCKET = -1
 class WholeWeights:
     """Gathers the unsharded weights of models with masters, and reduces their gradients bucket by bucket.
 
-    The engine calls the methods that have the names of its own; they do nothing in a job without such models.
+    The engine's hooks, such as `after_batch`, call the methods of the same name. These do nothing in a job without such
+    models.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:

@@ -34,8 +34,8 @@ def on_devices(capacity, model=MODEL, shards=8, numerics=Numerics.EXACT, *, may_
         (16, {"may_narrow": True, "numerics": Numerics.FAST}, Outcome.DOUBTFUL, "shards"),
         (11, {"model": replace(MODEL, is_offloaded=True)}, Outcome.FITS, ""),
         (23, {"model": replace(MODEL, frozen_bytes=32 * GB)}, Outcome.REFUSED, "compact"),
-        (35, {"model": replace(MODEL, whole_bytes=16 * GB)}, Outcome.REFUSED, "compact"),
-        (48, {"model": replace(MODEL, whole_bytes=32 * GB, viewed_bytes=32 * GB)}, Outcome.DOUBTFUL, "compact"),
+        (35, {"model": replace(MODEL, unsharded_bytes=16 * GB)}, Outcome.REFUSED, "compact"),
+        (48, {"model": replace(MODEL, unsharded_bytes=32 * GB, viewed_bytes=32 * GB)}, Outcome.DOUBTFUL, "compact"),
         (40, {"model": replace(MODEL, block_elements=8 * GB)}, Outcome.REFUSED, "smaller blocks"),
     ],
 )

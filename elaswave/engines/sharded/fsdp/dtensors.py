@@ -78,11 +78,11 @@ def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:
     return whole
 
 
-def on_mesh(rows: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
+def on_mesh(shard: torch.Tensor, shape: torch.Size, mesh: DeviceMesh) -> DTensor:
     """Wrap a local shard as a DTensor of this shape, placed as `fully_shard` would place it on the mesh."""
     placements = (*[Replicate()] * (mesh.ndim - 1), Shard(0))
-    meta = TensorMeta(shape, contiguous_strides(shape), rows.dtype)
-    return DTensor(rows, DTensorSpec(mesh, placements, tensor_meta=meta), requires_grad=False)
+    meta = TensorMeta(shape, contiguous_strides(shape), shard.dtype)
+    return DTensor(shard, DTensorSpec(mesh, placements, tensor_meta=meta), requires_grad=False)
 
 
 @lru_cache(maxsize=1 << 10)
@@ -90,14 +90,14 @@ def contiguous_strides(size: torch.Size) -> tuple[int, ...]:
     return torch.empty(size, device="meta").stride()
 
 
-def with_rows(rows: torch.Tensor, like: Any) -> DTensor:
+def with_rows(shard: torch.Tensor, like: Any) -> DTensor:
     """Wrap a local shard as a DTensor that is sharded like `like`."""
     # `__init__` only tells the compiler to stay out, and takes ten times as long.
-    return DTensor.__new__(DTensor, rows, like._spec, requires_grad=False)
+    return DTensor.__new__(DTensor, shard, like._spec, requires_grad=False)
 
 
-def gradient_of(part: Any, rows: torch.Tensor) -> DTensor:
+def gradient_of(part: Any, shard: torch.Tensor) -> DTensor:
     """Wrap a local shard, of any dtype and on any device, as the gradient of one of torch's `FSDPParam`s."""
     parameter = part.sharded_param
-    is_alike = (rows.dtype, rows.device) == (parameter.dtype, parameter.device)
-    return with_rows(rows if is_alike else rows.to(parameter.device, parameter.dtype), parameter)
+    is_alike = (shard.dtype, shard.device) == (parameter.dtype, parameter.device)
+    return with_rows(shard if is_alike else shard.to(parameter.device, parameter.dtype), parameter)

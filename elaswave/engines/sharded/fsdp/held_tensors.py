@@ -61,8 +61,8 @@ def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
 
 def free_local_shard(tensor: Any) -> None:
     """Free the local shard of a sharded tensor whose values nobody reads any more."""
-    rows = _LOCAL_SHARD.__get__(tensor)
-    _LOCAL_SHARD.__set__(tensor, rows.new_empty(()).expand_as(rows))
+    shard = _LOCAL_SHARD.__get__(tensor)
+    _LOCAL_SHARD.__set__(tensor, shard.new_empty(()).expand_as(shard))
 
 
 def point_to(tensor: Any, other: Any) -> None:

@@ -65,7 +65,7 @@ def reshard_units(units: Sequence[tuple[Any, Unit]]) -> None:
             if isinstance(unit, FSDPParamGroup):
                 _reshard_parameter(part, unit.mesh_info)
             else:
-                part.recut(unit.mesh_info)
+                part.reshard_for(unit.mesh_info)
 
 
 def _reshard_parameter(part: Any, info: FSDPMeshInfo) -> None:
@@ -140,9 +140,9 @@ def _kind_of_experts(leaf: ShardedLeaf) -> Hashable:
     return leaf.shape, leaf.partners, leaf.divided_dim if leaf.partners > 1 else None
 
 
-def dtensor_for(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
+def dtensor_for(shard: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
     """Wrap a local shard as the DTensor that `leaf` describes, on the mesh of the parameters of its kind."""
     size = torch.Size(leaf.shape)
-    meta = TensorMeta(size, contiguous_strides(size), rows.dtype)
+    meta = TensorMeta(size, contiguous_strides(size), shard.dtype)
     like = kinds.get(_kind_of_experts(leaf)) or kinds[leaf.divided_dim]
-    return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
+    return DTensor(shard, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)

@@ -113,8 +113,8 @@ class Meshes:
         names: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
             info = unit.mesh_info
-            of_rows = grid.rows_axes(info.shard_mesh_size)
-            for axis, number in (("replicas", info.replicate_mesh_dim), (of_rows, info.shard_mesh_dim)):
+            shard_axes = grid.shard_axes(info.shard_mesh_size)
+            for axis, number in (("replicas", info.replicate_mesh_dim), (shard_axes, info.shard_mesh_dim)):
                 if number is not None:
                     names[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
         if grid.partners > 1 and not self._known:

@@ -40,13 +40,13 @@ def sharded_state(plain: dict[str, Any] | None, before: dict[str, Any] | None, p
     """
     state = {**(plain or {})}
     for name in state:
-        rows = state[name]
+        shard = state[name]
         old: Any = before[name] if before and name in before else None
-        is_in_place = type(old) in SHARDED_TYPES and old._local_tensor is rows
-        if is_in_place and old._spec is parameter._spec and old.dtype is rows.dtype:
+        is_in_place = type(old) in SHARDED_TYPES and old._local_tensor is shard
+        if is_in_place and old._spec is parameter._spec and old.dtype is shard.dtype:
             state[name] = old
-        elif isinstance(rows, torch.Tensor) and rows.shape == parameter._local_tensor.shape:
-            state[name] = with_rows(rows, parameter)
+        elif isinstance(shard, torch.Tensor) and shard.shape == parameter._local_tensor.shape:
+            state[name] = with_rows(shard, parameter)
     return state
 
 

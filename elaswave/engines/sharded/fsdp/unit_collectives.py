@@ -57,14 +57,14 @@ class _SkipsGathers(AlwaysReduces):
     is_worthless: Callable[[], bool]
 
     def unshard(self, *arguments: Any, **options: Any) -> None:
-        """Gather the weights; in a worthless batch, write this worker's rows straight into every shard's place."""
+        """Gather the weights; in a worthless batch, write the local shard straight into every shard's place."""
         if not self.is_worthless() or self.is_unsharded or self._all_gather_result is not None:
             return super().unshard(*arguments, **options)
         for part in self.fsdp_params:
             part.alloc_all_gather_outputs()
             (whole,) = part.all_gather_outputs
-            rows = part._sharded_param_data.detach()
-            whole.data.view(-1, len(rows)).copy_(rows)  # by `data`, as autograd has saved the version for backward
+            shard = part._sharded_param_data.detach()
+            whole.data.view(-1, len(shard)).copy_(shard)  # by `data`, as autograd has saved the version for backward
         return self._to_unsharded()
 
 
@@ -74,7 +74,7 @@ def skip_gathers(unit: Unit, is_worthless: Callable[[], bool]) -> None:
     On a CPU these can take longer than the computation.
     """
     shards = [part._sharded_param_data for part in unit.fsdp_params]
-    if all(type(rows) is torch.Tensor and len(rows) for rows in shards):
+    if all(type(shard) is torch.Tensor and len(shard) for shard in shards):
         unit.__class__ = _SkipsGathers
         unit.is_worthless = is_worthless
 

@@ -18,7 +18,7 @@ from elaswave.errors import NotElastic
 
 Unit = Any  # torch's FSDPParamGroup, or a `master_weights.Bucket`: parameters that are gathered together
 
-buckets_by_model = WeakKeyDictionary[nn.Module, list[Unit]]()  # of the models that stay whole
+buckets_by_model = WeakKeyDictionary[nn.Module, list[Unit]]()  # of the models that stay unsharded
 
 
 def units_of(modules: Sequence[nn.Module]) -> list[tuple[Any, Unit]]:
@@ -32,10 +32,10 @@ def units_of(modules: Sequence[nn.Module]) -> list[tuple[Any, Unit]]:
             if module is unit.modules[0]:
                 _check(module, unit)
                 units.append((module, unit))
-    of_whole_models = (
+    of_unsharded_models = (
         bucket for root in modules for inner in root.modules() for bucket in buckets_by_model.get(inner, ())
     )
-    return units + [(bucket, bucket) for bucket in dict.fromkeys(of_whole_models)]
+    return units + [(bucket, bucket) for bucket in dict.fromkeys(of_unsharded_models)]
 
 
 def name_of_module(module: Any) -> str:
