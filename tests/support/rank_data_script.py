@@ -39,8 +39,12 @@ class Joined:
 
 
 class Scaled(DataLoader):
+    def load_state_dict(self, state):
+        pass
+
     def __iter__(self):
-        return (batch | {"x": batch["x"] * 2} for batch in super().__iter__())
+        """Leave the first batch as it is, so that only the class tells of this method."""
+        return (batch | {"x": batch["x"] * (1 + number % 2)} for number, batch in enumerate(super().__iter__()))
 
 
 class Halves(IterableDataset):
@@ -140,6 +144,9 @@ def with_trainer(case):
     counts += [json.loads(path.read_text()) for path in Path(case).glob("checkpoint-10/rank-*")]
     if case == "split":
         counts.append(trainer.evaluate(ROWS[:16])["eval_loss"])
+    if case == "subclass":
+        trainer.get_eval_dataloader = lambda *_: Scaled(ROWS, 2, sampler=DistributedSampler(ROWS))
+        counts.append(trainer.evaluate(ROWS)["eval_loss"])
     return trainer.model, [trainer.state.global_step, *counts]
 
 

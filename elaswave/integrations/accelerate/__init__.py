@@ -46,6 +46,7 @@ from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
+from elaswave.script.data.own_iteration import without_own_iteration
 from elaswave.state.checkpoint import remote, updates
 
 if TYPE_CHECKING:
@@ -140,6 +141,8 @@ class Accelerator(accelerate.Accelerator):
         self.__training.held.append(self.__trigger.variables)
         if project.automatic_checkpoint_naming:
             self.__training.held.append(self.__save_count.of_rank)
+        if not config.split_batches:  # Accelerate makes a new loader of torch's class, as `in_parts` does
+            self.__training.reading.as_iterated = without_own_iteration
         self.__training.splits_batches = config.split_batches
         self.__training.sets_epoch = partial(
             data_parallel.accelerate_sets_epoch, is_seedable=config.use_seedable_sampler

@@ -13,6 +13,7 @@ from elaswave.integrations.interface.launched import loading_as_rank, role, worl
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
+from elaswave.script.data.own_iteration import has_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import compared
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
@@ -81,7 +82,7 @@ def loader_of_job(
     in it. With `repeats`, a stream starts over when it ends. `group_size` ranks get the same batch.
     """
     ranks = world.job_size // group_size
-    if ranks == 1:
+    if ranks == 1 and (has_stream(own) or not has_own_iteration(own)):
         return own
     as_rank = partial(_alone_as_rank, group_size=group_size)
     rank = world.rank // group_size % ranks
@@ -109,13 +110,6 @@ def divides_itself(loader: DataLoader, group_size: int = 1) -> bool:
     """Return whether a stream gives other batches when it sees another rank."""
     hook = LoaderHook(lambda: loader)
     return loader_of_job(loader, hook, lambda *_: None, repeats=True, group_size=group_size) is not loader
-
-
-def has_own_iteration(loader: Any) -> bool:
-    """Return whether a loader may yield other batches than those of its sampler. One with a state is taken not to."""
-    if not isinstance(loader, DataLoader):
-        return True
-    return type(loader).__iter__ is not DataLoader.__iter__ and not hasattr(loader, "load_state_dict")
 
 
 def sampler_of_present_rank(loader: Any) -> DistributedSampler | None:

@@ -16,7 +16,9 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.trainer.loaders import whole_of
+from elaswave.integrations.interface.own_loaders import unread_copy
+from elaswave.integrations.trainer.loaders import is_prepared, whole_of
+from elaswave.script.data.own_iteration import has_own_iteration
 
 NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
@@ -57,8 +59,8 @@ class RoundLoader:
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
         given = self._given = whole_of(given)
-        self._loader = getattr(given, "base_dataloader", given)
-        self._is_prepared = self._loader is not given
+        self._is_prepared = is_prepared(given)
+        self._loader = given.base_dataloader if self._is_prepared else given
         self._rounds = rounds
         self._dispatches = dispatches
         self._shows_rank_0 = shows_rank_0
@@ -137,10 +139,21 @@ class RoundLoader:
             for first in range(0, len(batches), ranks):
                 yield RoundData(partial(batch_of, cache(load), first), remainder, first + ranks == len(batches))
 
+    def _of_rank_loaders(self) -> Iterator[RoundData]:
+        """Yield the rounds of a loader with its own iteration and a `DistributedSampler`. Each worker reads all."""
+        ranks = self._rounds.ranks
+        loaders = (_loader_of_rank(self._loader, rank, ranks) for rank in range(ranks))
+        by_rank = [world.load_as_rank(loader, rank * world.job_size // ranks) for rank, loader in enumerate(loaders)]
+        for batches in zip(*by_rank, strict=True):
+            yield RoundData(lambda rank, batches=batches: copy.deepcopy(batches[rank]))
+
     def _of_stream(self) -> Iterator[RoundData]:
         """Yield the rounds of a stream, divided as Accelerate would. Every worker reads the whole stream."""
         loader = self._loader
         ranks = self._rounds.ranks
+        if not self._is_prepared and _has_distributed_sampler(loader):
+            yield from self._of_rank_loaders()
+            return
         if not self._is_divided_stream:
             if self._is_prepared and ranks > 1:
                 world.tell(UNDIVIDED)
@@ -162,6 +175,19 @@ class RoundLoader:
                 is_cut = is_short and (isinstance(loader.dataset, Sized) if fills_batches else not is_by_shards)
                 is_cut |= is_by_shards and count % ranks > 0  # ranks with unequal numbers of samples
                 yield RoundData(partial(_collated, loader, parts), count if is_cut else NO_REMAINDER)
+
+
+def _has_distributed_sampler(loader: Any) -> bool:
+    is_of_torch = issubclass(type(loader), DataLoader)
+    return is_of_torch and isinstance(loader.sampler, DistributedSampler) and loader.batch_size is not None
+
+
+def _loader_of_rank(own: Any, rank: int, ranks: int) -> DataLoader:
+    """Return a copy of a loader whose `DistributedSampler` is that of another rank."""
+    sampler = data_parallel.sampler_of_rank(own.sampler, rank, ranks)
+    loader = unread_copy(own)
+    vars(loader).update(sampler=sampler, batch_sampler=BatchSampler(sampler, own.batch_size, own.drop_last))
+    return loader
 
 
 def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
@@ -216,8 +242,8 @@ class _Drawn(list[Any]):
 
 
 def indices_by_rank(loader: Any, ranks: int, *, is_prepared: bool) -> list[list[Any]] | None:
-    """Return each rank's batches of sample indices; None for data without indices."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+    """Return each rank's batches of sample indices; None if they don't tell the loader's batches."""
+    if has_own_iteration(loader) or isinstance(loader.dataset, IterableDataset):
         return None
     if (batch_sampler := _batch_sampler_of(loader)) is None:
         return None

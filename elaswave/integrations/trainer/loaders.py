@@ -121,6 +121,12 @@ def _as(kind: type, prepared: Any) -> Any:
     return prepared
 
 
+def is_prepared(loader: Any) -> bool:
+    """Return whether this is Accelerate's wrapper around a loader, and no subclass with its own iteration."""
+    kinds = DataLoaderShard, DataLoaderDispatcher, WholeLoader, RankLoader, DispatchedLoader
+    return any(getattr(type(loader), "__iter__", None) is kind.__iter__ for kind in kinds)
+
+
 def whole_of(loader: Any) -> Any:
     """Return the loader with the batches of all ranks, if this is a rank's prepared loader; otherwise the loader."""
     return vars(loader)[ORIGIN].whole if type(loader) in (RankLoader, DispatchedLoader) else loader
@@ -135,7 +141,7 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
     """Return the loader whose batches the job shares out, given what `get_train_dataloader` has returned here."""
     if type(own) is WholeLoader:
         return own
-    origin = vars(own).get(ORIGIN) if isinstance(own, DataLoaderAdapter) else None
+    origin = vars(own).get(ORIGIN) if is_prepared(own) else None
     if origin is not None and _is_divided_by_accelerate_alone(own, origin):
         return origin.whole
     set_epoch = _set_own_epoch if origin is None else _set_prepared_epoch
@@ -155,7 +161,7 @@ def _is_divided_by_accelerate_alone(own: Any, origin: Origin) -> bool:
 
 
 def _unwrapped(loader: Any) -> Any:
-    return loader.base_dataloader if isinstance(loader, DataLoaderAdapter) else loader
+    return loader.base_dataloader if is_prepared(loader) else loader
 
 
 def _set_own_epoch(loader: Any, epoch: int) -> None:

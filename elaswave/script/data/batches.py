@@ -24,6 +24,7 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.interleaved import InterleavedLoader, can_interleave
 from elaswave.script.data.order import Order
+from elaswave.script.data.own_iteration import warn_if_bypassed
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
 from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
@@ -169,6 +170,8 @@ class Batches:
         self._keeps_loader_order = keeps_loader_order
         self._prefers_lanes = not keeps_loader_order
         self.stream: Any = self._open_stream() if is_stream else None
+        if not is_stream:
+            warn_if_bypassed(loader)
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
 
@@ -186,6 +189,7 @@ class Batches:
             return WholeStream(loader, self._seed, per_step, self._begin_pass, by_ranks=self._reader_by_ranks)
         num_lanes = streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
         if num_lanes and self._prefers_lanes:
+            warn_if_bypassed(loader)
             return ShardedStream(loader, self._seed, self._upcoming, num_lanes)
         is_interleaved = self._keeps_loader_order and can_interleave(loader)
         resumable = InterleavedLoader(loader, self._seed) if is_interleaved else None

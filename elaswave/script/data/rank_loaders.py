@@ -17,8 +17,8 @@ from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.script.data.batches import Batches, digest_with_objects
 from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.own_iteration import IteratedLoader, has_own_iteration
 from elaswave.script.data.rank_data import RankData
-from elaswave.script.data.seeds import DATA, seed_all
 from elaswave.script.data.streams import Stream, Upcoming, WholeStream, no_batches_error
 from elaswave.state.rng import GLOBAL_GENERATORS, key_of, restoring
 
@@ -40,7 +40,7 @@ def compared(data: RankData) -> RankData:
     Raises NotElastic if a rank's loader doesn't repeat its first batch.
     """
     loader = _made(data, 0)
-    data = replace(data, has_indices=_has_indices(data, loader))
+    data = replace(data, has_indices=_has_indices(loader))
     digest = _first_digest(data, loader, 0)
     are_alike = digest == _first_digest(data, _made(data, 1), 1)
     if not are_alike and digest != _first_digest(data, _made(data, 0), 0):
@@ -53,36 +53,16 @@ def _made(data: RankData, rank: int) -> Any:
         return data.make()
 
 
-def _has_indices(data: RankData, loader: Any) -> bool:
-    """Return whether a loader yields the batches of its batch sampler. A subclass's own iteration is compared."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+def _has_indices(loader: Any) -> bool:
+    """Return whether a loader yields the batches of its batch sampler."""
+    if has_own_iteration(loader) or isinstance(loader.dataset, IterableDataset):
         return False
-    if loader.batch_sampler is None or type(loader).__len__ is not DataLoader.__len__:
-        return False
-    if type(loader).__iter__ is DataLoader.__iter__:
-        return True
-    digests = set[str]()
-    for iterate in (iter, DataLoader.__iter__):
-        fresh = _made(data, 0)
-        with restoring(GLOBAL_GENERATORS), data.as_rank(0):
-            seed_all(0, DATA)
-            digests.add(digest_with_objects(next(iterate(fresh), None)))
-    return len(digests) == 1
+    return loader.batch_sampler is not None and type(loader).__len__ is DataLoader.__len__
 
 
 def _first_digest(data: RankData, loader: Any, rank: int, seed: int = 0, epoch: int = 0) -> str:
     with restoring(GLOBAL_GENERATORS), closing(RankReader(data, loader, rank, seed)) as reader:
         return digest_with_objects(reader.get((epoch, 0)))
-
-
-class _Iterated(IterableDataset):
-    """A loader of any class as iterable data, whose samples are its batches."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._loader)
 
 
 class RankReader:
@@ -110,8 +90,9 @@ class RankReader:
         elif isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
             self.stream = WholeStream(loader, seed, per_step, self._set_epoch)
         else:
-            unbatched = DataLoader(_Iterated(loader), batch_size=None, collate_fn=lambda batch: batch)
-            self.stream = WholeStream(unbatched, seed, per_step, self._set_epoch)
+            iterated = IteratedLoader(loader, seed, self._set_epoch)
+            unbatched = DataLoader(iterated, batch_size=None, collate_fn=lambda batch: batch)
+            self.stream = WholeStream(unbatched, seed, per_step, iterated.set_epoch)
 
     def size(self, epoch: int, needed: range) -> int:
         """Return the number of batches in an epoch. It is exact at least if the epoch ends with the `needed` ones."""

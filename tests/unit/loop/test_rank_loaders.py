@@ -10,7 +10,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from elaswave.errors import NotElastic
-from elaswave.script.data import rank_loaders
+from elaswave.script.data import own_iteration, rank_loaders
+from elaswave.script.data.batches import Batches
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import InterleavedRanks, compared
 
@@ -95,6 +96,40 @@ def test_a_stateful_stream_is_taken_over_from_the_failed_workers_bookmark():
     seen.rows = []
     assert take(survivor, 100, 1) == 301
     assert len(seen.rows) <= 10
+
+
+def curriculum(base):
+    class Curriculum(base):
+        def __iter__(self):
+            return (batch + 10_000 * number for number, batch in enumerate(super().__iter__()))
+
+    return Curriculum
+
+
+@pytest.mark.filterwarnings("ignore:.set_vital")
+@pytest.mark.parametrize("base", [DataLoader, StatefulDataLoader])
+def test_a_subclass_that_leaves_its_first_batch_unchanged_makes_every_batch(base):
+    loaders, own = loaders_of(lambda: curriculum(base)(Rows()))
+    assert [take(loaders, 0, 0), take(loaders, 1, 0), take(loaders, 2, 1)] == [0, 10_001, 20_002]
+    assert not own_iteration.has_own_iteration(base(Rows()))
+    assert [*own_iteration.without_own_iteration(own)][:2] == [0, 1]
+
+
+def test_a_subclass_with_a_generator_has_the_same_epoch_in_a_worker_that_has_not_read_the_one_before():
+    def make():
+        return curriculum(DataLoader)(Rows(), 8, shuffle=True, generator=torch.Generator().manual_seed(1))
+
+    healthy, survivor = (loaders_of(make, rank)[0] for rank in (1, 0))
+    assert not torch.equal(healthy.get((0, 4)), healthy.get((1, 4)))
+    assert torch.equal(healthy.get((1, 4)), survivor.get((1, 4)))
+
+
+def test_a_job_that_loads_by_indices_warns_of_a_loaders_own_iteration(monkeypatch):
+    warnings = []
+    monkeypatch.setattr(own_iteration.log, "warning", warnings.append)
+    for kind in (DataLoader, curriculum(DataLoader), curriculum(DataLoader)):
+        Batches(kind(Rows()), 0, lambda _: iter(()))
+    assert [text.partition(",")[0] for text in warnings] == ["Curriculum has its own iteration"]
 
 
 def test_ranks_that_shuffle_the_same_data_get_orders_of_their_own_in_any_worker():

@@ -398,7 +398,7 @@ class BatchwiseTraining:
         if not loop.is_catching_up:  # its variables have counted the whole loop already
             loop.script.snapshot_before_batch()
         try:
-            yield copy.deepcopy(next(iter(loader)))
+            yield copy.deepcopy(next(iter(self.reading.for_one_worker(loader))))
         finally:
             loop.script.put_back()
 

@@ -275,7 +275,7 @@ class Loader:
         rank = (world.rank if has_begun else exchange.launched_rank()) % launched.initial_workers()
         if self.is_stream:  # the ranks take turns
             turn = rank // training.group_size
-            return islice(self.loader, turn, turn + 1)
+            return islice(training.reading.for_one_worker(self.loader), turn, turn + 1)
         batches = self._share_of(rank).batches(self.epoch)
         return islice(batches, self._skipped, self._skipped + 1)
 
@@ -299,7 +299,8 @@ class Loader:
             exchange.check_none_has_failed()
 
     def _unskipped(self) -> Iterator[Any]:
-        yield from islice(self.loader, self._skipped * self._training.data_ranks, None)
+        training = self._training
+        yield from islice(training.reading.for_one_worker(self.loader), self._skipped * training.data_ranks, None)
 
     def _all_batches(self) -> Iterator[Any]:
         """Yield all batches of an evaluation, whose forward passes the workers share where they can."""

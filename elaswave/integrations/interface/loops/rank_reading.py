@@ -18,6 +18,7 @@ class RankReading:
     """How the training loops of one `Accelerator` or `Fabric` read their loaders.
 
     Attributes:
+        as_iterated: returns for a script's loader the one that the framework iterates over.
         loader_of_job: the framework's rule; see `own_loaders.loader_of_job`.
     """
 
@@ -25,11 +26,12 @@ class RankReading:
         self._job = job
         self._models = models
         self._is_by_rank: bool | None = None
+        self.as_iterated: Callable[[DataLoader], DataLoader] = lambda loader: loader
         self.loader_of_job: Callable[[DataLoader], DataLoader] = lambda loader: loader
         self._remembered = lru_cache(REMEMBERED_MAX)(self._apply_rule)
 
     def _apply_rule(self, loader: DataLoader) -> DataLoader:
-        return self.loader_of_job(loader)
+        return self.loader_of_job(self.as_iterated(loader))
 
     @property
     def is_by_rank(self) -> bool:
@@ -46,3 +48,7 @@ class RankReading:
     def for_job(self, loader: DataLoader) -> DataLoader:
         """Return the loader that the job reads in place of the script's."""
         return self._remembered(loader) if self.is_by_rank else loader
+
+    def for_one_worker(self, loader: DataLoader) -> DataLoader:
+        """Return the loader from which a worker reads the batches of all ranks."""
+        return self.as_iterated(loader) if launched.unedited_script else loader

@@ -1,0 +1,99 @@
+"""Loaders that make their batches themselves, so that these don't follow from a sampler and a data set."""
+
+import itertools
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from elaswave.base.log import log
+from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.data.seeds import DATA
+from elaswave.script.data.streams import NO_BATCH, LoaderProcessInit
+
+ITERATION = ("__iter__", "_get_iterator")
+NOT_ITERATED = (
+    "{kind} has its own iteration, which this job doesn't call: it loads each batch by the loader's sampler, data set "
+    "and collate_fn. If that iteration changes batches, move the change there; see docs/loaders.md"
+)
+
+
+def has_own_iteration(loader: Any) -> bool:
+    """Return whether other code than that of torch's or torchdata's loader iterates over this one."""
+    stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", DataLoader)
+    own, *plain = ([getattr(kind, name, None) for name in ITERATION] for kind in (type(loader), DataLoader, stateful))
+    return own not in plain
+
+
+def without_own_iteration(loader: DataLoader) -> DataLoader:
+    """Return a loader with the same settings that iterates as torch's does; the given one if it does so already."""
+    if not has_own_iteration(loader):
+        return loader
+    plain = DataLoader.__new__(DataLoader)
+    vars(plain).update(vars(loader), _iterator=None)
+    return plain
+
+
+def warn_if_bypassed(loader: DataLoader) -> None:
+    """Warn, once for each class, if a loader whose iteration is left out has its own."""
+    if has_own_iteration(loader):
+        _warn_of(type(loader).__name__)
+
+
+@cache
+def _warn_of(kind: str) -> None:
+    log.warning(NOT_ITERATED.format(kind=kind))
+
+
+class IteratedLoader(IterableDataset):
+    """A loader of any class as iterable data, whose samples are its batches.
+
+    A `DataLoader` gives the same epoch whether or not this process has read earlier ones: its generators are seeded
+    for each batch, and its processes don't persist.
+    """
+
+    def __init__(self, loader: Any, seed: int, set_epoch: Callable[[int], None]) -> None:
+        self._loader = loader
+        self._seed = seed
+        self._set_epoch = set_epoch
+        self._epoch = 0
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._set_epoch(epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._seeded_batches() if issubclass(type(self._loader), DataLoader) else iter(self._loader)
+
+    def _seeded_batches(self) -> Iterator[Any]:
+        loader = self._loader
+        generators = OwnGenerators()
+        parts = ("generator", "sampler", "batch_sampler", "dataset", "collate_fn")
+        generators.find({name: getattr(loader, name, None) for name in parts})
+        with generators.seeded(self._seed, DATA, self._epoch, 0), _starting_processes(loader):
+            batches = iter(loader)
+            batch = next(batches, NO_BATCH)  # a generator starts them only now
+        for number in itertools.count(1):
+            if batch is NO_BATCH:
+                return
+            yield batch
+            with generators.seeded(self._seed, DATA, self._epoch, number):
+                batch = next(batches, NO_BATCH)
+
+
+@contextmanager
+def _starting_processes(loader: DataLoader) -> Iterator[None]:
+    """Let a loader start new processes in this context, which end with its iterator or with this worker."""
+    settings = vars(loader)
+    if not settings.get("num_workers"):
+        yield
+        return
+    script_init = loader.worker_init_fn
+    settings.update(worker_init_fn=LoaderProcessInit(script_init), _iterator=None)
+    try:
+        yield
+    finally:
+        settings.update(worker_init_fn=script_init, _iterator=None)
