@@ -195,7 +195,8 @@ class BatchCollectives:
         self._own_size = size
         self.has_called |= batch.has_begun
         while len(attempt.calls) == self._known(place).settled and self._can_exchange(batch, size):
-            self._exchange(place, name, value)
+            if (values := self._exchange(name, value)) is not None:
+                self._knowledge[place] = self._known(place).with_result(Result(name, values))
         known = self._known(place)
         is_repetition = self._has_results and batch.has_begun and not batch.is_own
         attempt.knowledge = known._replace(settled=len(known.results)) if is_repetition else known
@@ -205,6 +206,14 @@ class BatchCollectives:
             self.has_guessed |= batch.is_own
             this_worker.guessed_call = call
         return attempt.gather(name, value)
+
+    def meet(self, size: int) -> bool:
+        """Wait for all `size` ranks if each has a worker that comes to this place, and return whether they have met.
+
+        Nothing is recorded, so a batch that is computed again needn't make this call.
+        """
+        batch = self._batch
+        return batch is not None and self._can_exchange(batch, size) and self._exchange("barrier", None) is not None
 
     @property
     def is_in_filler(self) -> bool:
@@ -237,15 +246,15 @@ class BatchCollectives:
         is_shown = not loop.script.will_put_back if loop.script.visible_every else not self._has_worked
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
-    def _exchange(self, place: Place, name: str, value: Any) -> None:
-        """Try to exchange a collective's values with all ranks, and record the result as certain.
+    def _exchange(self, name: str, value: Any) -> list[Any] | None:
+        """Try to exchange a collective's values with all ranks, and return them; None if a rank has failed.
 
         This needs no agreement: a real rank that is interrupted, or comes later, gets the result from another one.
         """
         loop = self._loop
         if loop.ranks.missing:
             loop.ranks.wait()
-            return
+            return None
         try:
             with loop.replay.unrecorded():
                 pairs = loop.ranks.gather_by_rank(f"calls {name}", loop.assignment.turn, value)
@@ -255,9 +264,8 @@ class BatchCollectives:
             else:
                 self._failed_at = loop.workers.agreements  # the job recovers after the batch
                 loop.engine.note_loss()
-        else:
-            values = [part for _, part in pairs[:: loop.assignment.partners]]
-            self._knowledge[place] = self._known(place).with_result(Result(name, values))
+            return None
+        return [part for _, part in pairs[:: loop.assignment.partners]]
 
     # -- when all batches are computed -------------------------------------------------------------------------
 

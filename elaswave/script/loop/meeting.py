@@ -37,8 +37,9 @@ class Meetings:
         self._last_passed = b""
         self._neighbours = set[str]()  # also former ones, which may not know the newest view yet
 
-    def barrier(self) -> None:
-        self._attend("a barrier", is_ready=lambda: True)
+    def barrier(self, patience_s: float = 0.0) -> None:
+        """Wait for all workers, for as long as in any collective, or for `patience_s` if that is longer."""
+        self._attend("a barrier", is_ready=lambda: True, patience_s=patience_s)
 
     def gather(self, call: str, value: bytes) -> list[bytes]:
         """Return the values of all workers.
@@ -59,7 +60,7 @@ class Meetings:
             self._neighbours.update(self._branches().neighbours)
             self._tell(self._neighbours, PASSED_TAG, self._last_passed)
 
-    def _attend(self, call: str, *, is_ready: Callable[[], bool]) -> None:
+    def _attend(self, call: str, *, is_ready: Callable[[], bool], patience_s: float = 0.0) -> None:
         """Wait until this worker `is_ready` and all others have come to this barrier or gather.
 
         The wait also ends if this worker is to leave. Raises DeadlineExceeded, which names the script's `call`.
@@ -67,7 +68,7 @@ class Meetings:
         self.count += 1
         number = NUMBER.pack(self.stay.training_index, self.count)
         have_all_come = self._ask_tree if self._is_large else self._ask_all
-        deadline = Deadline(self._mesh.timeout_s)
+        deadline = Deadline(max(self._mesh.timeout_s, patience_s))
         while True:
             self._meanwhile()
             self.release_neighbours()
