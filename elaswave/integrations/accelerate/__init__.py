@@ -405,11 +405,11 @@ class Accelerator(accelerate.Accelerator):
     @contextmanager
     def __adding_to(self, final: Path) -> Iterator[Path]:
         """Yield the folder for the hooks of a rank other than the main one, whose files go into the checkpoint."""
-        barriers_before = launched.world.num_barriers
+        barriers_before = launched.world.barriers.count
         with checkpoints.scratch_folder(final) as folder:
             yield folder
             if any(folder.iterdir()) and not launched.world.is_repeating:
-                if launched.world.num_barriers != barriers_before:
+                if launched.world.barriers.count != barriers_before:
                     worker_log.warning(UNSHARED_FILES)
                 self.__runtime.confirm_owner()
                 checkpoints.add_files(folder, final)

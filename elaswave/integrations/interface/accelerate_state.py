@@ -16,6 +16,7 @@ from accelerate.utils import operations
 from elaswave.base.device import CPU
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface.default_group import DefaultGroup
+from elaswave.integrations.interface.divided_work import rank_for_part
 from elaswave.integrations.interface.process_group import FrameworkCall, run_collective
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.import_hooks import replace_everywhere
@@ -62,10 +63,9 @@ def install(world: World, group: DefaultGroup) -> None:
 
     @contextmanager
     def split_between_processes(self: Any, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
-        """Yield this rank's part of the inputs if a failure can't lose that part; otherwise all of them."""
-        if (rank := world.rank_for_early_work()) is not None:  # a replacement of rank 0 isn't the main worker yet
+        """Yield this rank's part of the inputs; all of them while a rank has no worker."""
+        if (rank := rank_for_part(world, "split_between_processes")) is not None:
             self = SimpleNamespace(num_processes=world.size, process_index=rank, device=self.device)
-        if rank is not None or world.divides_work():
             with split(self, inputs, apply_padding) as part:
                 yield part
         else:

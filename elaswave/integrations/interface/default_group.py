@@ -18,8 +18,9 @@ from torch.distributed import distributed_c10d as c10d
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.peer_objects import PeerUnpickler
+from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
-from elaswave.integrations.interface.world import Place, World
+from elaswave.integrations.interface.world import World
 from elaswave.launch.worker.import_hooks import replace_everywhere
 from elaswave.links.process_group import ElasticProcessGroup
 

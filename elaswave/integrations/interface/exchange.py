@@ -45,6 +45,7 @@ SHARE_BYTES_MAX = 256 << 20  # of all these files of a rank
 BLOCK_BYTES = 4096  # what a small file takes
 FIRST_POLL_S = 1e-3
 DIVIDED = "divided"  # in the journal, the key of the values of a collective in or behind an evaluation by shares
+ALL_HAVE_COME = {DIVIDED: None}  # there, the entry of a place at which the ranks have divided some work
 LACKS_SHARE = (
     "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
     "for a replacement"
@@ -153,15 +154,40 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
 def barrier_in_training(loop: Loop) -> None:
     """Wait for all workers that have the state. There is no result, so the journal gets no event."""
     loop.close_left_step()
-    if loop.is_catching_up:
-        return
+    if not loop.is_catching_up:
+        _meet_workers(loop, "calls barrier", lambda: None)
 
-    def meet() -> None:
-        main_restart.before_meeting(loop, "calls barrier")
-        loop.workers.gather("calls barrier", None)
 
-    with suppress(PeerLost), loop.replay.unrecorded():  # the step will be offered again
-        loop.workers.run_together(meet)
+def have_all_come(loop: Loop, name: str, rank: Callable[[], int], size: int) -> bool:
+    """Meet the workers of a training in the call `name`, and return whether each of so many ranks has one.
+
+    Only a true answer is recorded, so a replay gets false from the journal of an earlier release.
+    """
+    replay = loop.replay
+    loop.close_left_step()
+    if replay.is_following:
+        event = replay.peek(takes_pending=True)
+        if event is None or event.kind != ReplayKind.COLLECTIVE or event.values != ALL_HAVE_COME:
+            return False
+        replay.take(ReplayKind.COLLECTIVE)
+    elif not loop.is_catching_up and sorted(_meet_workers(loop, f"calls {name}", rank)) == [*range(size)]:
+        replay.record(ReplayKind.COLLECTIVE, lambda: ALL_HAVE_COME)
+    else:
+        return False
+    replay.resume()
+    return True
+
+
+def _meet_workers(loop: Loop, activity: str, value: Callable[[], Any]) -> list[Any]:
+    """Gather a JSON value of each worker that has the state. The list is empty if the step will be offered again."""
+
+    def meet() -> list[Any]:
+        main_restart.before_meeting(loop, activity)
+        return loop.workers.gather(activity, value())
+
+    with suppress(PeerLost), loop.replay.unrecorded():
+        return loop.workers.run_together(meet)
+    return []
 
 
 def await_files(run: Path, paths: Collection[Path], call: str) -> None:

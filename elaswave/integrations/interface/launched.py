@@ -14,7 +14,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -275,19 +275,13 @@ def release_job(job: Job) -> None:
 
 
 def _end_script() -> None:
-    """End the held job at the script's end, and see whether the last rank has finished what was left to it."""
+    """End the held job at the script's end, and see whether the ranks have finished what was left to them."""
     _release_held_job()
     if (stay := current_stay()) is not None and getattr(sys, "last_value", None) is None:
-        world.last_task.review_at_exit(stay)
+        world.tasks.review_at_exit(stay)
 
 
-def claim_last_task() -> bool:
-    """Return whether this worker is to do what the last rank does; see `World.claim_last_task`."""
-    was_open = world.last_task.is_open
-    is_last = world.claim_last_task()
-    if world.last_task.is_open and not was_open:
-        leave_at_exit(_end_script)
-    return is_last
+world.tasks.on_open = lambda: leave_at_exit(_end_script)
 
 
 def _release_held_job() -> None:
@@ -428,12 +422,15 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
     This replaces `PartialState.main_process_first` and `TrainingArguments.main_process_first`.
     """
     if world.is_loading:
-        turn = _one_loader_at_a_time(everywhere=not local)
-    elif world.has_real_ranks:
-        turn = world.going_first(world.rank % (world.node_size if local else world.size) == 0)
-    else:
-        turn = prepare_once(everywhere=not local)
-    with turn:
+        with _one_loader_at_a_time(everywhere=not local):
+            yield
+        return
+    with ExitStack() as turn:
+        if world.loop is not None or world.stay is not None:
+            is_first = world.rank % (world.node_size if local else world.size) == 0
+            turn.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
+        if not world.has_real_ranks:  # no replacement would finish the block of a first worker that fails
+            turn.enter_context(prepare_once(everywhere=not local))
         yield
 
 
@@ -454,7 +451,7 @@ ACCELERATE_ROLES.check()
 replace_roles(
     PartialState,
     ("is_main_process",),
-    is_last_process=property(lambda _: claim_last_task()),
+    is_last_process=property(lambda _: world.claim_last_task()),
     is_local_main_process=property(lambda _: world.claim_local_task()),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),

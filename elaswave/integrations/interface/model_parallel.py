@@ -19,6 +19,15 @@ def rank_for(loop: Loop, turn: int) -> int:
     return turn if partners == 1 else turn * partners + index_of(loop) % partners
 
 
+def meet_in_batch(loop: Loop, size: int) -> bool:
+    """Wait for all ranks within a batch; see `BatchCollectives.meet`."""
+    partners = loop.assignment.partners
+    if partners > 1:
+        engine: Any = loop.engine
+        engine.launch_posted()
+    return loop.collectives.meet(size // partners)
+
+
 def gather_in_batch(loop: Loop, call: str, value: Any, size: int) -> list[Any] | None:
     """Gather a value from all ranks within a batch; see `BatchCollectives.gather`.
 

@@ -16,9 +16,10 @@ from torch.distributed import distributed_c10d as c10d
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.reductions import reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
-from elaswave.integrations.interface.world import Place, World
+from elaswave.integrations.interface.world import World
 from elaswave.links.process_group import completed_work
 
 RANK_GROUP = Patch(
@@ -179,7 +180,7 @@ class RankGroup(_AnyGroup):
         """Return a group of these ranks, or None if this one isn't among them. torch calls this on every rank."""
         self._check_has_ranks("new_group")
         has_all = ranks == [*range(self._world.size)]
-        if not has_all and not self._world.join_subgroup(ranks, is_sharded=self._workers() is not None):
+        if not has_all and not self._world.subgroups.join(ranks, is_sharded=self._workers() is not None):
             return None
         self.subgroups.append(RankGroup(self._world, self._workers, None if has_all else ranks))
         return self.subgroups[-1]
@@ -226,9 +227,9 @@ class RankGroup(_AnyGroup):
 
     def _of_some(self, name: str, value: Any, ranks: list[int]) -> list[Any]:
         """Return the values of a subgroup's members, from a gather in which each rank names its own group."""
-        if not self._world.has_subgroups:
+        if not self._world.subgroups.exist:
             return [value]
-        self._world.check_subgroups()
+        self._world.subgroups.check()
         of_all = self._world.gather(f"{name}(group)", [ranks, value])
         if len(of_all) < self._world.job_size:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)

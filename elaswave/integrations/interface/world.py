@@ -13,9 +13,8 @@ import os
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from enum import Enum, auto
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map
@@ -25,17 +24,13 @@ from elaswave.base.log import log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import exchange, last_task, model_parallel
-from elaswave.integrations.interface.callers import (
-    calling_frame,
-    describe_call,
-    is_framework,
-    is_of_group,
-    is_relay,
-    relays_barrier,
-)
+from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
+from elaswave.integrations.interface.barriers import Barriers
+from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
+from elaswave.integrations.interface.places import ImitatedRank, Place
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
+from elaswave.integrations.interface.subgroups import Subgroups
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
@@ -54,34 +49,10 @@ MAY_REPEAT = (
     "has counted there, it has each batch once for every worker"
 )
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
-NEEDS_REAL_RANKS = (
-    "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
-    "use the default group",
-)
 WHILE_LOADING = (
     "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
     "call it where the batch is computed",
 )
-UNEVEN_SUBGROUPS = ("leaves out ranks that have no group of their own", "divide all ranks, as dist.new_subgroups does")
-
-
-class ImitatedRank(NamedTuple):
-    """A rank that this worker acts as, and the function that serves its collectives.
-
-    `gather` is given the name of a collective and this rank's value, and returns the values of all ranks.
-    """
-
-    rank: int
-    gather: Callable[[str, Any], list[Any]]
-    is_loading: bool = False
-
-
-class Place(Enum):
-    """The kinds of place that a script can be at: code that sees a single process, a batch, or outside of batches."""
-
-    ALONE = auto()
-    BATCH = auto()
-    OUTSIDE = auto()
 
 
 class World:
@@ -93,20 +64,24 @@ class World:
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
         has_shares: whether the ranks have divided an evaluation since the last batch of a training.
         has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
-        num_barriers: a count that grows with every barrier.
+        imitated: the rank that this worker acts as at present, if any.
     """
 
     def __init__(self, role: Role, on_difference: Callable[[NotElastic], None]) -> None:
         self._on_difference = on_difference
-        self.last_task = last_task.LastTask()
-        self.num_barriers = 0
+        self.tasks = rank_tasks.RankTasks()
         self._role = role
         self.resumed_size = 0
         self.has_shares = False
         self.has_script_loop = False
-        self._subgroups = set[tuple[int, ...]]()
+        self.subgroups = Subgroups(self, role)
         self._before = exchange.BeforeTraining()
         self._after = exchange.AfterTraining()
+        self.barriers = Barriers(self, role, self._before)
+        self.barrier = self.barriers.barrier
+        self.framework_barrier = self.barriers.framework_barrier
+        self.wait_for_workers = self.barriers.wait_for_workers
+        self.without_barriers = self.barriers.skipped
         self._pid = os.getpid()
         self._thread = threading.local()
         self._evaluations = set[object]()  # a mark for each that is under way
@@ -114,10 +89,9 @@ class World:
         self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
         self._follows_imitation = False  # of an evaluation, since the last batch or share
         self._knows_rank = False  # the script has asked for it since the last batch or collective
-        self._skips_barriers = False
         self._is_in_share = False
         self._told = set[str]()
-        self._imitated: ImitatedRank | None = None
+        self.imitated: ImitatedRank | None = None
 
     # -- where the script is -----------------------------------------------------------------------------------
 
@@ -136,25 +110,15 @@ class World:
             self._thread.is_alone = before
 
     @contextmanager
-    def without_barriers(self) -> Iterator[None]:
-        """Let barriers pass in this context, as in hooks that one worker calls alone to take or load a state."""
-        before = self._skips_barriers
-        self._skips_barriers = True
-        try:
-            yield
-        finally:
-            self._skips_barriers = before
-
-    @contextmanager
     def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
         """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
-        before = self._imitated, getattr(self._thread, "is_alone", False)
-        self._imitated = imitated
+        before = self.imitated, getattr(self._thread, "is_alone", False)
+        self.imitated = imitated
         self._thread.is_alone = False
         try:
             yield
         finally:
-            self._imitated, self._thread.is_alone = before
+            self.imitated, self._thread.is_alone = before
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -202,22 +166,22 @@ class World:
     @property
     def is_loading(self) -> bool:
         """Whether this process loads data, which it does without the other workers."""
-        if self._imitated is not None:
-            return self._imitated.is_loading
-        loop = self._loop
+        if self.imitated is not None:
+            return self.imitated.is_loading
+        loop = self.loop
         is_before_batch = loop is not None and loop.status.is_computing and loop.status.open_batch is None
         return is_before_batch or get_worker_info() is not None
 
     @property
     def is_repeating(self) -> bool:
         """Whether this process runs lines whose results don't count, as a standby and a replay do."""
-        loop = self._loop
+        loop = self.loop
         return self._role.is_sandboxed or (loop is not None and loop.is_catching_up and not loop.replay.is_for_real)
 
     @property
     def is_replacing(self) -> bool:
         """Whether this process does a failed rank's work on its way to the survivors, who may be further on."""
-        return (loop := self._loop) is not None and loop.replay.is_for_real
+        return (loop := self.loop) is not None and loop.replay.is_for_real
 
     def rank_for_early_work(self) -> int | None:
         """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
@@ -234,27 +198,19 @@ class World:
         self._before.begin_share()
         return 0 if successor.is_successor() else exchange.launched_rank()
 
-    def divides_work(self) -> bool:
-        """Return whether each rank is to do its own part of what follows.
-
-        Outside of batches, this then notes that all ranks are needed for that work.
-        """
-        loop = self._loop
-        if self.place is Place.BATCH:  # whoever computes the batch does that part, too
-            is_in_work = loop is None or self._imitated is not None or not loop.collectives.is_between_batches
-            return is_in_work or self.has_real_ranks
-        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE:
-            return False
-        loop.ranks.begin_evaluation()
-        return True
+    def note_divided_work(self) -> None:
+        """Note that each rank does its own part of what follows, so that the next collective needs all of them."""
+        self._knows_rank = True
+        self._follows_imitation = False
+        self._has_all_batches = False
 
     def begin_share(self) -> None:
         """Note that each rank begins its own share of an evaluation."""
         self.begin_batch()
         self.has_shares = True
-        if self._loop is None and (stay := self.stay) is not None:
+        if self.loop is None and (stay := self.stay) is not None:
             self._after.begin_share(stay)
-        elif self._loop is None:
+        elif self.loop is None:
             self._before.begin_share()
 
     @contextmanager
@@ -281,15 +237,16 @@ class World:
         self._follows_imitation = False
         self._has_all_batches = False
         self._knows_rank = False
-        if (loop := self._loop) is not None:
+        if (loop := self.loop) is not None:
             loop.collectives.begin_work()
-            if self.last_task.is_open and loop.status.is_computing:
-                self.last_task.review(loop.member.client.newest_view, tells=loop.workers.is_first)
-        if self._subgroups and self.has_script_loop and loop is not None and loop.engine.computes_alone:
-            self.check_subgroups()
+            if self.tasks.are_open and loop.status.is_computing:
+                self.tasks.review_in(loop)
+        if self.has_script_loop and loop is not None and loop.engine.computes_alone:
+            self.subgroups.check()
 
     @property
-    def _loop(self) -> Loop | None:
+    def loop(self) -> Loop | None:
+        """The loop of the present training, or None."""
         job = self._role.job
         return loop_of(job) if job is not None and job._has_begun else None
 
@@ -299,7 +256,7 @@ class World:
 
         The job of a sharded model lasts as long as the script.
         """
-        return None if self._loop is None else self._role.job
+        return None if self.loop is None else self._role.job
 
     @property
     def stay(self) -> Stay | None:
@@ -316,18 +273,31 @@ class World:
     @property
     def can_meet_outside(self) -> bool:
         """Whether this is a place before or after a training at which the script may call a collective."""
-        return bool(hidden_variables) and self._loop is None and self._is_with_others
+        return bool(hidden_variables) and self.loop is None and self.is_with_others
 
     @property
-    def _is_with_others(self) -> bool:
+    def is_with_others(self) -> bool:
         """Whether all workers come to this place: in the main thread, outside of batches, and not acting alone."""
         is_main_thread = threading.current_thread() is threading.main_thread()
         return is_main_thread and not main_tasks.is_alone and self.place is Place.OUTSIDE
 
     @property
+    def is_in_real_batch(self) -> bool:
+        """Whether this is a training's batch, and every rank has a worker that comes to the same place."""
+        loop = self.loop
+        is_real = loop is not None and loop.ranks.are_several and not loop.script.will_put_back
+        return is_real and self.place is Place.BATCH and not (main_tasks.is_alone or self.is_loading)
+
+    @property
+    def has_real_ranks(self) -> bool:
+        """Whether every rank comes to this place in a training, in its own worker or in a replacement."""
+        loop = self.loop
+        return self.is_in_real_batch or (loop is not None and loop.ranks.are_several and self.is_with_others)
+
+    @property
     def is_in_child(self) -> bool:
         """Whether this is a worker's child process, such as a loader's, unless it loads a rank's stream."""
-        if self._imitated is not None:
+        if self.imitated is not None:
             return False
         return not is_worker() if hidden_variables else os.getpid() != self._pid
 
@@ -339,9 +309,9 @@ class World:
         """
         if getattr(self._thread, "is_alone", False) or self.is_in_child or self.job_size == 1:
             return Place.ALONE
-        if self._imitated is not None:
+        if self.imitated is not None:
             return Place.BATCH
-        loop = self._loop
+        loop = self.loop
         if self._evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
             return Place.ALONE  # the latter loads a batch, which must be the same on every worker
         is_in_batch = loop is not None and (loop.status.open_batch is not None or loop.script.will_put_back)
@@ -350,9 +320,9 @@ class World:
     @property
     def may_have_smaller_batch(self) -> bool:
         """Whether this is a batch of an epoch's last step, where the frameworks would have made all equally large."""
-        loop = self._loop
+        loop = self.loop
         step = loop.present_step if loop is not None and loop.status.is_computing else None
-        return step is not None and step.ends_epoch and self._imitated is None
+        return step is not None and step.ends_epoch and self.imitated is None
 
     @property
     def has_other_ranks(self) -> bool:
@@ -380,7 +350,7 @@ class World:
             return self.rank
         self._knows_rank = True
         self._has_all_batches = False
-        if arrival.is_spare() and self._loop is None and self.stay is None:  # the script may store its rank
+        if arrival.is_spare() and self.loop is None and self.stay is None:  # the script may store its rank
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
 
@@ -390,9 +360,9 @@ class World:
         place = self.place
         if place is Place.OUTSIDE:
             return self._own_rank(is_main=self._role.is_main())
-        if place is Place.BATCH and self._imitated is not None:
-            return self._imitated.rank
-        loop = self._loop
+        if place is Place.BATCH and self.imitated is not None:
+            return self.imitated.rank
+        loop = self.loop
         if place is Place.BATCH and loop is not None and loop.ranks.are_several:
             return loop.ranks.own
         if place is Place.ALONE or loop is None:
@@ -402,11 +372,11 @@ class World:
     @property
     def imitated_rank(self) -> int:
         """The rank whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
-        return 0 if self._imitated is None else self._imitated.rank
+        return 0 if self.imitated is None else self.imitated.rank
 
     def _membership(self) -> tuple[View, str, str] | None:
         """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
-        if (loop := self._loop) is not None and loop.member.view is not None:
+        if (loop := self.loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.status.main_id
         if (stay := self.stay) is not None and stay.has_state:
             view = stay.client.newest_view
@@ -420,7 +390,7 @@ class World:
         """
         if is_main:
             return 0
-        if (loop := self._loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
+        if (loop := self.loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
             return loop.ranks.own
         if loop is not None and loop.assignment.partners > 1:
             return model_parallel.index_of(loop) or 1
@@ -460,7 +430,7 @@ class World:
 
     def ranks_present(self, name: str) -> list[int]:
         """Return the ranks that have a worker. This is a collective."""
-        return sorted(self._exchange(name, self.rank, None, None) or range(self.size))
+        return sorted(self.exchange_outside(name, self.rank, None, None) or range(self.size))
 
     def claim_last_task(self) -> bool:
         """Return whether this worker is to do what the last rank does. If that has no worker, the main one is."""
@@ -468,18 +438,18 @@ class World:
         if place is Place.ALONE or (place is Place.OUTSIDE and self._num_ranks_present != self.job_size):
             return self._role.claim_main_task()
         is_last = self.claim_rank() == self.job_size - 1
-        if not self._is_with_others:
+        if not self.is_with_others:
             return is_last
-        loop = self._loop
-        call = describe_call("is_last_process", calling_frame())
+        loop = self.loop
+        warning = rank_tasks.LAST_HAS_FAILED.format(call=describe_call("is_last_process", calling_frame()))
         if loop is None and (stay := self.stay) is not None and stay.has_state:
-            last_id = last_task.last_worker(stay.worker_ids, stay.successors[0])
-            if last_task.has_failed(last_id, stay.client.newest_view):
+            last_id = rank_tasks.last_worker(stay.worker_ids, stay.successors[0])
+            if rank_tasks.has_failed(last_id, stay.client.newest_view):
                 return self._role.claim_main_task()
-            self.last_task.note(last_id, call)
+            self.tasks.note([last_id], warning)
             return last_id == stay.client.worker_id
         if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
-            self.last_task.note(last_task.last_worker(loop.workers.ids, loop.status.main_id), call)
+            self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning)
         return is_last
 
     @property
@@ -490,47 +460,9 @@ class World:
     @property
     def _num_ranks_present(self) -> int:
         """The number of ranks that come to this place outside of batches; real ones do, also after a failure."""
-        if (loop := self._loop) is not None:
+        if (loop := self.loop) is not None:
             return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
         return arrival.launched_workers() if (stay := self.stay) is None else len(stay.worker_ids)
-
-    # -- subgroups ---------------------------------------------------------------------------------------------
-
-    def join_subgroup(self, ranks: Sequence[int], *, is_sharded: bool) -> bool:
-        """Note that the script makes a group of some ranks, and return whether this rank is among them.
-
-        Raises NotElastic if ranks won't be real. Libraries make groups that a sharded model never uses, so there only
-        the use is refused.
-        """
-        if len(ranks) > 1 and not (self.has_script_loop or is_sharded):
-            raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)
-        self._subgroups.add(tuple(ranks))
-        if self._loop is not None or self.stay is not None:
-            return self.rank in ranks
-        if arrival.is_spare():
-            exchange.wait_for_rank(self._role.job)
-        return exchange.launched_rank() in ranks  # a replacement of rank 0 isn't the main worker yet
-
-    @property
-    def has_subgroups(self) -> bool:
-        """Whether the script has made a group of several ranks, but not of all."""
-        return any(len(ranks) > 1 for ranks in self._subgroups)
-
-    def check_subgroups(self) -> None:
-        """Keep a job with subgroups from shrinking; raise NotElastic if it can't serve them.
-
-        A worker holds only the groups of its own rank, so it can't compute the batches of another.
-        """
-        if not self.has_subgroups:
-            return
-        largest = [*max(sorted(self._subgroups), key=len)]
-        if len({rank for ranks in self._subgroups for rank in ranks}) < self.job_size:
-            raise NotElastic("dist.new_group", largest, *UNEVEN_SUBGROUPS)
-        if (loop := self._loop) is None:
-            return
-        if not (loop.ranks.are_several or loop.replay.is_on):
-            raise NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
-        loop.ranks.obstacle = loop.ranks.obstacle or NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
 
     # -- collectives -------------------------------------------------------------------------------------------
 
@@ -554,111 +486,6 @@ class World:
             return exchange.offer_after_training(stay, call, rank, parts)
         return self._before.offer(call, parts, self._role.job)
 
-    def barrier(self) -> None:
-        """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
-
-        In a batch of imitated ranks it waits only for the main worker, as the workers may have different numbers of
-        batches.
-        """
-        loop = self._loop
-        self.num_barriers += not self._skips_barriers
-        caller = successor.find_caller(1, is_of_group)
-        if caller is None or is_framework(caller) or self._skips_barriers or main_tasks.is_alone:
-            self.framework_barrier()
-        elif self._imitated is not None:
-            self._imitated.gather("barrier", None)
-        elif loop is None:
-            if (stay := self.stay) is None:
-                self._pass_barrier()
-            elif stay.has_state:
-                main_tasks.meetings(stay).barrier()
-        elif self._meets_real_ranks():
-            pass
-        elif self._is_in_real_batch:
-            self._role.pass_barrier()
-            self.wait_for_workers()
-        elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
-            self._role.claim_main_task()
-            self._role.pass_barrier()
-            self.wait_for_workers()
-        else:
-            loop.files.on_main(_barrier)
-
-    def framework_barrier(self, name: str | None = None) -> None:
-        """Serve a framework's barrier, which waits for all workers if the script calls it.
-
-        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone. Those of
-        Lightning's Trainer have a `name`.
-        """
-        if self._skips_barriers:
-            return
-        caller = successor.find_caller(1, relays_barrier)
-        is_of_script = not name if caller is None else not is_framework(caller)
-        if name and not is_of_script:
-            self._role.pass_barrier()
-        elif not self._pass_barrier() and is_of_script:
-            self.wait_for_workers()
-
-    def _pass_barrier(self) -> bool:
-        """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
-
-        They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
-        caller must wait for them, if it needs to.
-        """
-        if self._imitated is not None:
-            self._imitated.gather("barrier", None)
-            return True
-        self._role.pass_barrier()
-        is_before = self._loop is None and self.stay is None
-        if is_before and hidden_variables and self.place is Place.OUTSIDE and not main_tasks.is_alone:
-            self._before.barrier(self._role.job)
-            return True
-        return self._meets_real_ranks()
-
-    @property
-    def _is_in_real_batch(self) -> bool:
-        """Whether this is a training's batch, and every rank has a worker that comes to the same place."""
-        loop = self._loop
-        is_real = loop is not None and loop.ranks.are_several and not loop.script.will_put_back
-        return is_real and self.place is Place.BATCH and not (main_tasks.is_alone or self.is_loading)
-
-    @property
-    def has_real_ranks(self) -> bool:
-        """Whether every rank comes to this place in a training, in its own worker or in a replacement."""
-        loop = self._loop
-        return self._is_in_real_batch or (loop is not None and loop.ranks.are_several and self._is_with_others)
-
-    @contextmanager
-    def going_first(self, is_first: bool) -> Iterator[None]:
-        """Let the real ranks that are first run this context before the others begin it."""
-        if not is_first and not self._pass_barrier():
-            self.wait_for_workers()
-        yield
-        if is_first and not self._pass_barrier():
-            self.wait_for_workers()
-
-    def wait_for_workers(self) -> None:
-        """Wait for all workers that have not failed, in or after a training, if they all come to this place."""
-        if self._is_in_real_batch:
-            self._in_batch("barrier", None, is_of_script=False)
-        if not self._is_with_others:
-            return
-        if (loop := self._loop) is not None:
-            exchange.barrier_in_training(loop)
-        elif (stay := self.stay) is not None and stay.has_state:
-            main_tasks.meetings(stay).barrier()
-
-    def _meets_real_ranks(self) -> bool:
-        """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.
-
-        Such a barrier also waits for a replacement that finishes a failed worker's work.
-        """
-        loop = self._loop
-        if loop is None or not loop.ranks.are_several or self.place is not Place.OUTSIDE or main_tasks.is_alone:
-            return False
-        self._exchange("barrier", self.rank, None, None)
-        return True
-
     @property
     def has_gathered(self) -> bool:
         """Whether the script has called a collective in the present evaluation.
@@ -676,16 +503,16 @@ class World:
         if place is Place.ALONE:
             self._has_gathered |= not getattr(self._thread, "is_alone", False)
             return [value]
-        if self._imitated is not None:
-            return self._imitated.gather(name, value)
+        if self.imitated is not None:
+            return self.imitated.gather(name, value)
         caller = calling_frame()
         call = describe_call(name, caller)
         if place is Place.BATCH:
-            return self._in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
+            return self.gather_in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
         rank = self.rank
-        values = self._exchange(call, rank, value if source in (None, rank) else None, source) or {}
+        values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source) or {}
         if source is not None and (source in values or not values):
-            is_following = (loop := self._loop) is not None and loop.is_catching_up
+            is_following = (loop := self.loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
         if values:
             is_true = all(other in values for other in range(self.size))
@@ -697,12 +524,12 @@ class World:
             self.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
 
-    def _in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+    def gather_in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
         """Return the values of all ranks for a collective within a batch.
 
         A batch that leaves no trace, as in a replay, gets its own value for every rank.
         """
-        loop = self._loop
+        loop = self.loop
         assert loop is not None
         if loop.status.is_computing and not loop.is_catching_up:
             if is_of_script:
@@ -723,15 +550,15 @@ class World:
 
     def expect_collective_in_backward(self) -> None:
         """Keep the workers' group free in this step's backward passes, as a collective may come there."""
-        loop = self._loop
-        if loop is None or self._imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
+        loop = self.loop
+        if loop is None or self.imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
             return
         if loop.status.is_computing and loop.status.open_batch is not None:
             loop.gradients.open().discard_overlapped()
 
     def check_gathered_gradients(self) -> None:
         """Raise NotElastic if the ranks of a model-parallel group would get different gradients from a gather."""
-        if (loop := self._loop) is not None and loop.assignment.partners > 1:
+        if (loop := self.loop) is not None and loop.assignment.partners > 1:
             reason = "has gradients, which excludes tensor and context parallelism"
             raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
 
@@ -741,7 +568,7 @@ class World:
         With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
         warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
         """
-        loop = self._loop
+        loop = self.loop
         caller = calling_frame()
         if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and is_framework(caller)):
             return
@@ -755,11 +582,11 @@ class World:
         elif warning := steering.review_stand_in(site, frame, values):
             self.tell(warning)
 
-    def _exchange(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+    def exchange_outside(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
         """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
             raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
-        if (loop := self._loop) is not None:
+        if (loop := self.loop) is not None:
             return exchange.in_training(loop, call, lambda: self.rank, value)
         if not hidden_variables:
             return {rank: value}
@@ -777,7 +604,7 @@ class World:
         knew_rank = self._knows_rank
         self._knows_rank = False
         missing = [str(rank) for rank in ranks if rank not in values]
-        loop = self._loop
+        loop = self.loop
         is_following = self._membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
         if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
             lacking = f"rank {', '.join(missing)}"
@@ -812,7 +639,3 @@ def _stand_in(present: list[Any], rank: int) -> Any:
 
 def _detached(leaf: Any) -> Any:
     return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf
-
-
-def _barrier() -> None:
-    """Do nothing. This function's name tells the user where a worker waits."""

@@ -16,7 +16,7 @@ from elaswave.errors import NotElastic, PeerLost
 from elaswave.integrations.interface import model_parallel
 from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.interface.world import ImitatedRank
+from elaswave.integrations.interface.places import ImitatedRank
 from elaswave.job import Job, loop_of
 from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches

@@ -12,7 +12,7 @@ from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation import early_weights
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
-from elaswave.integrations.interface.world import Place
+from elaswave.integrations.interface.places import Place
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.loop.loop import Loop

@@ -1,0 +1,160 @@
+"""The barriers of a script and its framework, each served in the way that fits its place in the script."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from elaswave.integrations.interface import exchange, model_parallel
+from elaswave.integrations.interface.callers import is_framework, is_of_group, relays_barrier
+from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.role import Role
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.script.loop.main_tasks import main_tasks
+
+if TYPE_CHECKING:
+    from elaswave.integrations.interface.world import World
+
+
+class Barriers:
+    """Lets the workers wait for each other.
+
+    Attributes:
+        count: a number that grows with every barrier.
+    """
+
+    def __init__(self, world: "World", role: Role, before: exchange.BeforeTraining) -> None:
+        self._world = world
+        self._role = role
+        self._before = before
+        self.count = 0
+        self._are_skipped = False
+        self._is_in_turn = False
+
+    @contextmanager
+    def skipped(self) -> Iterator[None]:
+        """Let barriers pass in this context, as in hooks that one worker calls alone to take or load a state."""
+        before = self._are_skipped
+        self._are_skipped = True
+        try:
+            yield
+        finally:
+            self._are_skipped = before
+
+    def barrier(self) -> None:
+        """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
+
+        In a batch of a smaller job it doesn't wait, as the workers may have different numbers of batches.
+        """
+        loop = self._world.loop
+        self.count += not self._are_skipped
+        caller = successor.find_caller(1, is_of_group)
+        if caller is None or is_framework(caller) or self._are_skipped or main_tasks.is_alone:
+            self.framework_barrier()
+        elif self._world.imitated is not None:
+            self._world.imitated.gather("barrier", None)
+        elif loop is None:
+            if (stay := self._world.stay) is None:
+                self._pass_barrier()
+            elif stay.has_state:
+                main_tasks.meetings(stay).barrier()
+        elif self._meets_real_ranks():
+            pass
+        elif self._world.is_in_real_batch:
+            self._role.pass_barrier()
+            self.wait_for_workers()
+        elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
+            self._role.claim_main_task()
+            self._role.pass_barrier()
+            self.wait_for_workers()
+        else:
+            loop.files.on_main(_barrier)
+
+    def framework_barrier(self, name: str | None = None) -> None:
+        """Serve a framework's barrier, which waits for all workers if the script calls it.
+
+        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone. Those of
+        Lightning's Trainer have a `name`.
+        """
+        if self._are_skipped:
+            return
+        caller = successor.find_caller(1, relays_barrier)
+        is_of_script = not name if caller is None else not is_framework(caller)
+        if name and not is_of_script:
+            self._role.pass_barrier()
+        elif not self._pass_barrier() and is_of_script:
+            self.wait_for_workers()
+
+    def _pass_barrier(self) -> bool:
+        """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
+
+        They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
+        caller must wait for them, if it needs to.
+        """
+        if self._world.imitated is not None:
+            self._world.imitated.gather("barrier", None)
+            return True
+        self._role.pass_barrier()
+        is_before = self._world.loop is None and self._world.stay is None
+        if is_before and hidden_variables and self._world.place is Place.OUTSIDE and not main_tasks.is_alone:
+            self._before.barrier(self._role.job)
+            return True
+        return self._meets_real_ranks()
+
+    @contextmanager
+    def going_first(self, is_first: bool, patience_s: float) -> Iterator[None]:
+        """Let the ranks that are first run this context before the others begin it. A nested one adds no barrier.
+
+        After a training, the others wait for up to `patience_s`.
+        """
+        if self._is_in_turn or self._are_skipped:
+            yield
+            return
+        if not is_first and not self._pass_barrier():
+            self.wait_for_workers(patience_s)
+        self._is_in_turn = True
+        try:
+            yield
+        finally:
+            self._is_in_turn = False
+        if is_first and not self._pass_barrier():
+            self.wait_for_workers()
+
+    def meet_in_batch(self) -> bool:
+        """Wait in a training's batch if each rank has a worker that comes there, and return whether all have met."""
+        world = self._world
+        loop = world.loop
+        if loop is None or world.place is not Place.BATCH or world.imitated is not None or main_tasks.is_alone:
+            return False
+        return loop.status.is_computing and not loop.is_catching_up and model_parallel.meet_in_batch(loop, world.size)
+
+    def wait_for_workers(self, patience_s: float = 0.0) -> None:
+        """Wait for all workers that have not failed, in or after a training, if they all come to this place.
+
+        After a training, `patience_s` extends the timeout of collectives.
+        """
+        if self._world.is_in_real_batch:
+            self._world.gather_in_batch("barrier", None, is_of_script=False)
+        else:
+            self.meet_in_batch()
+        if not self._world.is_with_others:
+            return
+        if (loop := self._world.loop) is not None:
+            exchange.barrier_in_training(loop)
+        elif (stay := self._world.stay) is not None and stay.has_state:
+            main_tasks.meetings(stay).barrier(patience_s)
+
+    def _meets_real_ranks(self) -> bool:
+        """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.
+
+        Such a barrier also waits for a replacement that finishes a failed worker's work.
+        """
+        loop = self._world.loop
+        if loop is None or not loop.ranks.are_several or self._world.place is not Place.OUTSIDE or main_tasks.is_alone:
+            return False
+        self._world.exchange_outside("barrier", self._world.rank, None, None)
+        return True
+
+
+def _barrier() -> None:
+    """Do nothing. This function's name tells the user where a worker waits."""

@@ -1,0 +1,54 @@
+"""Decides whether each rank does only its own part of some work, as with `split_between_processes`."""
+
+from elaswave.integrations.interface import exchange
+from elaswave.integrations.interface.callers import describe_call, is_relay
+from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.world import World
+from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import this_worker
+
+MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
+
+
+def rank_for_part(world: World, name: str) -> int | None:
+    """Return the rank whose part of some work this worker does; None if it does all parts.
+
+    All workers call this. `name` is what the script has called.
+    """
+    if (rank := world.rank_for_early_work()) is not None:
+        return rank
+    if _is_part_repeated(world):
+        return world.rank
+    if not (this_worker.is_unedited and _have_all_come(world, name)):
+        return None
+    world.note_divided_work()
+    loop = world.loop
+    if loop is None or loop.engine.computes_alone or not loop.is_in_step:  # a sharded step is repeated with its parts
+        caller = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) == "contextlib")
+        world.tasks.note_all(loop, world.stay, MAY_LACK_PART.format(call=describe_call(name, caller)))
+    return world.rank
+
+
+def _is_part_repeated(world: World) -> bool:
+    """Return whether a failed worker's part is done again: by whoever computes its batch, or by its replacement."""
+    loop = world.loop
+    if world.place is Place.BATCH:
+        is_in_work = loop is None or world.imitated is not None or not loop.collectives.is_between_batches
+        return is_in_work or world.has_real_ranks
+    if loop is None or not loop.ranks.are_several or world.place is not Place.OUTSIDE:
+        return False
+    loop.ranks.begin_evaluation()
+    return True
+
+
+def _have_all_come(world: World, name: str) -> bool:
+    """Meet the other workers, and return whether each rank has exactly one."""
+    if world.place is Place.BATCH:
+        return world.barriers.meet_in_batch()
+    if not world.is_with_others:
+        return False
+    if (loop := world.loop) is not None:
+        return exchange.have_all_come(loop, name, lambda: world.rank, world.size)
+    if world.stay is None:
+        return False
+    return sorted(world.exchange_outside(name, world.rank, None, None) or ()) == [*range(world.size)]

@@ -1,0 +1,74 @@
+"""Follows what a script leaves to certain ranks where no replacement would repeat it, as after a training."""
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from elaswave.base.log import worker_log
+from elaswave.base.topology import View
+from elaswave.core.stay import Stay
+from elaswave.errors import DeadlineExceeded
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.main_tasks import main_tasks
+
+LAST_HAS_FAILED = (
+    "the last rank has failed, so what the script does under {call} may be incomplete; run that part again"
+)
+
+
+def last_worker(worker_ids: Sequence[str], main_id: str) -> str:
+    """Return the worker that is the last rank. The main worker is rank 0, and has changed places with the first."""
+    return worker_ids[0] if worker_ids[-1] == main_id else worker_ids[-1]
+
+
+def has_failed(worker_id: str, view: View) -> bool:
+    return view.member(worker_id) is None and worker_id not in view.departed
+
+
+class RankTasks:
+    """The work that the script has left to certain ranks since its last batch.
+
+    Attributes:
+        on_open: a function that is called when the first such task is noted.
+    """
+
+    def __init__(self) -> None:
+        self.on_open: Callable[[], None] = lambda: None
+        self._workers_by_warning = dict[str, set[str]]()
+        self._open_in_step = -1  # between its batches, the workers don't meet
+
+    def note(self, worker_ids: Sequence[str], warning: str) -> None:
+        """Note that these workers begin a task, and what to tell if one of them fails."""
+        if not self.are_open:
+            self.on_open()
+        self._workers_by_warning.setdefault(warning, set()).update(worker_ids)
+
+    def note_all(self, loop: Loop | None, stay: Stay | None, warning: str) -> None:
+        """Note that all workers begin a task, unless this one only follows them."""
+        if loop is not None and not loop.is_catching_up:
+            self.note(loop.workers.ids, warning)
+            self._open_in_step = loop.member.step if loop.status.is_computing else -1
+        elif loop is None and stay is not None and stay.has_state:
+            self.note(stay.worker_ids, warning)
+
+    @property
+    def are_open(self) -> bool:
+        return bool(self._workers_by_warning)
+
+    def review_in(self, loop: Loop) -> None:
+        """Review the tasks at the start of a batch, unless some have begun among the batches of this step."""
+        if loop.member.step != self._open_in_step:
+            self._review(loop.member.client.newest_view, tells=loop.workers.is_first)
+
+    def review_at_exit(self, stay: Stay) -> None:
+        """Wait at the script's end until the other workers have come there, too, or have failed."""
+        if self.are_open and stay.has_state:
+            with suppress(DeadlineExceeded):
+                main_tasks.meetings(stay).barrier()
+            self._review(stay.client.newest_view, tells=main_tasks.takes_lead(stay))
+
+    def _review(self, view: View, *, tells: bool) -> None:
+        """Forget the tasks, now that all workers have met; the one that `tells` warns of any that may be incomplete."""
+        for warning, worker_ids in self._workers_by_warning.items():
+            if tells and any(has_failed(worker_id, view) for worker_id in worker_ids):
+                worker_log.warning(warning)
+        self._workers_by_warning = {}

@@ -1,0 +1,63 @@
+"""The groups of only some ranks that a script has made, which keep its job from shrinking."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import exchange
+from elaswave.integrations.interface.role import Role
+from elaswave.launch.worker import arrival
+
+if TYPE_CHECKING:
+    from elaswave.integrations.interface.world import World
+
+NEEDS_REAL_RANKS = (
+    "has only some ranks, so it needs a worker for each rank, and an unsharded model of Accelerate or Fabric",
+    "use the default group",
+)
+UNEVEN_SUBGROUPS = ("leaves out ranks that have no group of their own", "divide all ranks, as dist.new_subgroups does")
+
+
+class Subgroups:
+    """The ranks of each subgroup that the script has made."""
+
+    def __init__(self, world: "World", role: Role) -> None:
+        self._world = world
+        self._role = role
+        self._groups = set[tuple[int, ...]]()
+
+    def join(self, ranks: Sequence[int], *, is_sharded: bool) -> bool:
+        """Note that the script makes a group of some ranks, and return whether this rank is among them.
+
+        Raises NotElastic if ranks won't be real. Libraries make groups that a sharded model never uses, so there only
+        the use is refused.
+        """
+        if len(ranks) > 1 and not (self._world.has_script_loop or is_sharded):
+            raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)
+        self._groups.add(tuple(ranks))
+        if self._world.loop is not None or self._world.stay is not None:
+            return self._world.rank in ranks
+        if arrival.is_spare():
+            exchange.wait_for_rank(self._role.job)
+        return exchange.launched_rank() in ranks  # a replacement of rank 0 isn't the main worker yet
+
+    @property
+    def exist(self) -> bool:
+        """Whether the script has made a group of several ranks, but not of all."""
+        return any(len(ranks) > 1 for ranks in self._groups)
+
+    def check(self) -> None:
+        """Keep a job with subgroups from shrinking; raise NotElastic if it can't serve them.
+
+        A worker holds only the groups of its own rank, so it can't compute the batches of another.
+        """
+        if not self.exist:
+            return
+        largest = [*max(sorted(self._groups), key=len)]
+        if len({rank for ranks in self._groups for rank in ranks}) < self._world.job_size:
+            raise NotElastic("dist.new_group", largest, *UNEVEN_SUBGROUPS)
+        if (loop := self._world.loop) is None:
+            return
+        if not (loop.ranks.are_several or loop.replay.is_on):
+            raise NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
+        loop.ranks.obstacle = loop.ranks.obstacle or NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)

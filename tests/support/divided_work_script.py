@@ -1,0 +1,70 @@
+"""An unedited script that divides work among its ranks in hooks, and prints what all have done.
+
+The arguments are the framework, and the rank that is killed in its part after step 3.
+"""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import accelerate
+import torch
+import transformers
+from accelerate.utils import gather_object
+from torch.utils.data import DataLoader
+
+kind, victim = sys.argv[1:]
+DIED = Path("died")
+torch.manual_seed(0)
+rows = [{"x": x} for x in torch.randn(32, 4)]
+
+
+def divide(accelerator, step):
+    if step == 5:
+        from support.replaced import await_members
+
+        await_members(sys.modules["elaswave.integrations.interface.launched"].role.job, 2)
+    with accelerator.main_process_first(), accelerator.local_main_process_first():
+        pass
+    with accelerator.split_between_processes([0, 1, 2, 3]) as part:
+        if step == 3 and os.environ["RANK"] == victim and not DIED.exists():
+            DIED.touch()
+            os.kill(os.getpid(), 9)
+        done = gather_object(part)
+    if accelerator.is_main_process:
+        os.write(1, f"RESULT {step} = {json.dumps([len(part), done])};\n".encode())
+
+
+class Model(torch.nn.Linear):
+    def forward(self, x, return_loss=True):
+        torch.distributed.barrier()
+        return {"loss": super().forward(x).square().sum()}
+
+
+def train_with_trainer():
+    class Hooks(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            divide(trainer.accelerator, state.global_step)
+
+    options = {"fsdp": True} if kind.endswith("fsdp") else {"use_cpu": True}
+    options |= {"per_device_train_batch_size": 1, "per_device_eval_batch_size": 2, "disable_tqdm": True}
+    arguments = transformers.TrainingArguments("out", max_steps=10, save_strategy="no", **options)
+    trainer = transformers.Trainer(Model(4, 2), arguments, train_dataset=rows, callbacks=[Hooks()])
+    trainer.train()
+    divide(trainer.accelerator, "after")
+
+
+def train_with_accelerate():
+    accelerator = accelerate.Accelerator(fsdp_plugin=accelerate.FullyShardedDataParallelPlugin(fsdp_version=2))
+    model = Model(4, 2)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), DataLoader(rows[:20]))
+    for step, batch in enumerate(loader, 1):
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+        divide(accelerator, step)
+    divide(accelerator, "after")
+
+
+globals()[f"train_with_{kind.removesuffix('-fsdp')}"]()
