@@ -75,6 +75,7 @@ NOT_RELIED_ON = {
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
     "integrations/interface/loops/batchwise.py": "_skipped",
+    "script/data/own_iteration.py": "_get_iterator",
     "integrations/trainer/metrics.py": "_num_tokens _flos _tokens _items",
     "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",

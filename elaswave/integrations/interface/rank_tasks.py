@@ -34,10 +34,12 @@ class RankTasks:
     def __init__(self) -> None:
         self.on_open: Callable[[], None] = lambda: None
         self._workers_by_warning = dict[str, set[str]]()
+        self._witness_ids: Sequence[str] = ()  # a worker that joins later knows of no task
         self._open_in_step = -1  # between its batches, the workers don't meet
 
-    def note(self, worker_ids: Sequence[str], warning: str) -> None:
-        """Note that these workers begin a task, and what to tell if one of them fails."""
+    def note(self, worker_ids: Sequence[str], warning: str, witness_ids: Sequence[str] = ()) -> None:
+        """Note that these workers begin a task, and what a witness is to tell if one of them fails."""
+        self._witness_ids = witness_ids
         if not self.are_open:
             self.on_open()
         self._workers_by_warning.setdefault(warning, set()).update(worker_ids)
@@ -45,7 +47,7 @@ class RankTasks:
     def note_all(self, loop: Loop | None, stay: Stay | None, warning: str) -> None:
         """Note that all workers begin a task, unless this one only follows them."""
         if loop is not None and not loop.is_catching_up:
-            self.note(loop.workers.ids, warning)
+            self.note(loop.workers.ids, warning, loop.workers.ids)
             self._open_in_step = loop.member.step if loop.status.is_computing else -1
         elif loop is None and stay is not None and stay.has_state:
             self.note(stay.worker_ids, warning)
@@ -57,7 +59,9 @@ class RankTasks:
     def review_in(self, loop: Loop) -> None:
         """Review the tasks at the start of a batch, unless some have begun among the batches of this step."""
         if loop.member.step != self._open_in_step:
-            self._review(loop.member.client.newest_view, tells=loop.workers.is_first)
+            view = loop.member.client.newest_view
+            teller_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
+            self._review(view, tells=teller_id == loop.workers.own_id)
 
     def review_at_exit(self, stay: Stay) -> None:
         """Wait at the script's end until the other workers have come there, too, or have failed."""

@@ -449,7 +449,7 @@ class World:
             self.tasks.note([last_id], warning)
             return last_id == stay.client.worker_id
         if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
-            self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning)
+            self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
         return is_last
 
     @property
