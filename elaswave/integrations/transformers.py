@@ -129,7 +129,7 @@ class Elastic(_AnyTrainer):
 
     def _get_dataloader(self, *args: Any, **more: Any) -> Any:
         """Create a loader. One that has the batches of all ranks is made as by a single process."""
-        with nullcontext() if self.__preparation.is_for_rank else world.alone():
+        with self.__preparation.making_loader(is_training=bool(more.get("is_training"))):
             return super()._get_dataloader(*args, **more)
 
     def _move_model_to_device(self, model: Any, device: Any) -> None:

@@ -27,3 +27,7 @@ def test_every_part_is_done_once_unless_a_line_tells_of_its_failed_rank(kind, vi
     if re.search(r"its part of split_between_processes at divided_work_script.py:\d+ may be incomplete", output):
         del results["3"]
     assert {*results.values()} <= {DIVIDED, UNDIVIDED}, output
+    if kind.startswith("trainer"):
+        loops = dict(re.findall(r"LOOP (\w+) = (.*?);", output))
+        assert {loops[step] for step in ("before", "1", "2", "10", "after")} == {"2 of 2, True"}, output
+        assert {*loops.values()} <= {"2 of 2, True", "4 of 4, True"}, output

@@ -36,6 +36,20 @@ def divide(accelerator, step):
         os.write(1, f"RESULT {step} = {json.dumps([len(part), done])};\n".encode())
 
 
+def evaluate(trainer, step):
+    loader = trainer.get_eval_dataloader(rows[:7])
+    if trainer.is_world_process_zero():
+        next(iter(loader))
+    parts = []
+    for batch in loader:
+        if step == 2:
+            torch.distributed.barrier()
+        parts.append(trainer.accelerator.gather_for_metrics(batch["x"]))
+    is_whole = torch.equal(torch.cat(parts), torch.stack([row["x"] for row in rows[:7]]))
+    if trainer.is_world_process_zero():
+        os.write(1, f"LOOP {step} = {len(parts)} of {len(loader)}, {is_whole};\n".encode())
+
+
 class Model(torch.nn.Linear):
     def forward(self, x, return_loss=True):
         torch.distributed.barrier()
@@ -46,12 +60,15 @@ def train_with_trainer():
     class Hooks(transformers.TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             divide(trainer.accelerator, state.global_step)
+            evaluate(trainer, state.global_step)
 
     options = {"fsdp": True} if kind.endswith("fsdp") else {"use_cpu": True}
     options |= {"per_device_train_batch_size": 1, "per_device_eval_batch_size": 2, "disable_tqdm": True}
     arguments = transformers.TrainingArguments("out", max_steps=10, save_strategy="no", **options)
     trainer = transformers.Trainer(Model(4, 2), arguments, train_dataset=rows, callbacks=[Hooks()])
+    evaluate(trainer, "before")
     trainer.train()
+    evaluate(trainer, "after")
     divide(trainer.accelerator, "after")
 
 

@@ -75,7 +75,6 @@ NOT_RELIED_ON = {
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",
     "integrations/interface/loops/batchwise.py": "_skipped",
-    "script/data/own_iteration.py": "_get_iterator",
     "integrations/trainer/metrics.py": "_num_tokens _flos _tokens _items",
     "integrations/trainer/steps.py": "_flos _tokens _items",
     "integrations/trl/metrics.py": "_terminated_length",
@@ -88,6 +87,7 @@ NOT_RELIED_ON = {
     "integrations/interface/peer_objects.py": (
         "_core _reconstruct _utils _rebuild_tensor_v2 _get_layout _load_from_bytes _state_dict_utils"
     ),
+    "script/data/own_iteration.py": "_get_iterator",
     "launch/worker/gpu_gate.py": "_get_device_properties",
     "launch/worker/import_hooks.py": "_io",
     "state/numerics/exemptions.py": (

@@ -68,7 +68,7 @@ class Barriers:
             self._role.pass_barrier()
             self.wait_for_workers()
         else:
-            loop.files.on_main(_barrier)
+            loop.files.on_main(self._barrier)
 
     def framework_barrier(self, name: str | None = None) -> None:
         """Serve a framework's barrier, which waits for all workers if the script calls it.
@@ -155,6 +155,6 @@ class Barriers:
         self._world.exchange_outside("barrier", self._world.rank, None, None)
         return True
 
-
-def _barrier() -> None:
-    """Do nothing. This function's name tells the user where a worker waits."""
+    def _barrier(self) -> object:
+        """Return what the journal notes of a barrier. This method's name tells the user where a worker waits."""
+        return exchange.ALL_HAVE_COME if self._world.has_divided_loop else None

@@ -6,6 +6,7 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.world import World
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.loop.main_tasks import main_tasks
 
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
 
@@ -21,12 +22,44 @@ def rank_for_part(world: World, name: str) -> int | None:
         return world.rank
     if not (this_worker.is_unedited and _have_all_come(world, name)):
         return None
+    _begin_parts(world, name)
+    return world.rank
+
+
+def rank_for_loop(world: World, name: str) -> int | None:
+    """Return the rank whose batches a script's loop over a loader gets; None if it gets those of all ranks.
+
+    The workers don't meet for this, as one may run such a loop alone.
+    """
+    if (rank := world.rank_for_early_work(waits=False)) is not None:
+        return rank
+    if not divides_loop(world):
+        return None
+    _begin_parts(world, name)
+    world.note_divided_loop()
+    return world.rank
+
+
+def divides_loop(world: World) -> bool:
+    """Return whether a loop that begins here gets one rank's batches. A new worker does as the others have done."""
+    if world.place is not Place.OUTSIDE:
+        return False
+    if (loop := world.loop) is not None:
+        if loop.is_catching_up:
+            return loop.replay.is_following and exchange.was_loop_divided(loop)
+        return main_tasks.workers_at_this_place(loop) == world.job_size
+    if (stay := world.stay) is not None:
+        return world.has_all_ranks if stay.has_state else exchange.was_loop_divided_after(stay)
+    return world.divides_early_work
+
+
+def _begin_parts(world: World, name: str) -> None:
+    """Note that each rank begins its part, so that a failure that may lose one is told."""
     world.note_divided_work()
     loop = world.loop
     if loop is None or loop.engine.computes_alone or not loop.is_in_step:  # a sharded step is repeated with its parts
         caller = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) == "contextlib")
         world.tasks.note_all(loop, world.stay, MAY_LACK_PART.format(call=describe_call(name, caller)))
-    return world.rank
 
 
 def _is_part_repeated(world: World) -> bool:

@@ -104,11 +104,39 @@ def were_others_divided(loop: Loop) -> bool:
     return loop.ranks.are_several or loop.ranks.sharded.had_all
 
 
-def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> Values | None:
+def was_loop_divided(loop: Loop) -> bool:
+    """Return, in a replay, whether the next collective or barrier was called with each rank's own batches."""
+    event = loop.replay.peek(takes_pending=True)
+    if event is not None and event.kind == ReplayKind.RESULT:
+        return event.values[0] == ALL_HAVE_COME
+    return event is not None and event.kind == ReplayKind.COLLECTIVE and isinstance(event.values, dict)
+
+
+def note_divided_loop_after(stay: Stay) -> None:
+    """Leave a mark for later workers that the ranks divide their loops after this training."""
+    if (mark := _mark_of_division(stay)) is not None:
+        with suppress(OSError):
+            mark.parent.mkdir(exist_ok=True)
+            mark.touch()
+
+
+def was_loop_divided_after(stay: Stay) -> bool:
+    return (mark := _mark_of_division(stay)) is not None and mark.exists()
+
+
+def _mark_of_division(stay: Stay) -> Path | None:
+    folder = arrival.first_folder()
+    return folder and folder / FOLDER / f"after-{stay.training_index}-{DIVIDED}"
+
+
+def in_training(
+    loop: Loop, call: str, rank: Callable[[], int], value: Any, *, is_divided: bool = False
+) -> Values | None:
     """Exchange the value of the collective named `call` among the workers of a training; return the values by rank.
 
     Survivors repeat the exchange if a worker fails meanwhile, and ask `rank` again, as this worker's may have changed.
     A replay takes the values from the journal. Returns None if they are unknown, or the step will be repeated.
+    `is_divided` marks the entry for `was_loop_divided`.
     """
     replay = loop.replay
     workers = loop.workers
@@ -143,7 +171,7 @@ def in_training(loop: Loop, call: str, rank: Callable[[], int], value: Any) -> V
             pairs = pairs or workers.run_together(attempt)
     except PeerLost:  # the step will be offered again
         return None
-    if ranks.has_evaluated:
+    if ranks.has_evaluated or is_divided:
         replay.record(ReplayKind.COLLECTIVE, lambda: {DIVIDED: replay.encode(pairs, OF_EVALUATION_MAX)})
     else:
         replay.record(ReplayKind.COLLECTIVE, lambda: replay.encode(pairs))

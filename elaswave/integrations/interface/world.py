@@ -63,6 +63,7 @@ class World:
     Attributes:
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
         has_shares: whether the ranks have divided an evaluation since the last batch of a training.
+        has_divided_loop: whether they have divided a loop over a Trainer's loader since then.
         has_script_loop: whether the script has made an Accelerator or a Fabric, whose ranks are real.
         imitated: the rank that this worker acts as at present, if any.
     """
@@ -73,6 +74,7 @@ class World:
         self._role = role
         self.resumed_size = 0
         self.has_shares = False
+        self.has_divided_loop = False
         self.has_script_loop = False
         self.subgroups = Subgroups(self, role)
         self._before = exchange.BeforeTraining()
@@ -128,7 +130,7 @@ class World:
         """
         mark = object()
         self._evaluations.add(mark)
-        self.has_shares = False
+        self.has_shares = self.has_divided_loop = False
         self._has_gathered = False
         try:
             yield
@@ -183,16 +185,21 @@ class World:
         """Whether this process does a failed rank's work on its way to the survivors, who may be further on."""
         return (loop := self.loop) is not None and loop.replay.is_for_real
 
-    def rank_for_early_work(self) -> int | None:
-        """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
-
-        A replacement does that part again, so a standby waits here for its rank.
-        """
+    @property
+    def divides_early_work(self) -> bool:
+        """Whether this is a place before the first training at which the workers of all ranks can meet."""
         has_all = arrival.has_one_node() and arrival.launched_workers() == self.job_size
         is_before = self.can_meet_outside and self.stay is None and arrival.first_folder() is not None
-        if not (this_worker.is_unedited and is_before and has_all):
+        return this_worker.is_unedited and is_before and has_all
+
+    def rank_for_early_work(self, *, waits: bool = True) -> int | None:
+        """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
+
+        A replacement does that part again, so a standby `waits` here for its rank.
+        """
+        if not self.divides_early_work:
             return None
-        if arrival.is_spare():
+        if waits and arrival.is_spare():
             exchange.wait_for_rank(self._role.job)
         self.begin_batch()
         self._before.begin_share()
@@ -203,6 +210,12 @@ class World:
         self._knows_rank = True
         self._follows_imitation = False
         self._has_all_batches = False
+
+    def note_divided_loop(self) -> None:
+        """Note for new workers that the following collectives belong to a loop over each rank's own batches."""
+        self.has_divided_loop = True
+        if self.loop is None and (stay := self.stay) is not None and stay.has_state:
+            exchange.note_divided_loop_after(stay)
 
     def begin_share(self) -> None:
         """Note that each rank begins its own share of an evaluation."""
@@ -231,7 +244,7 @@ class World:
 
         An iterator over an evaluation's batches may have been left open.
         """
-        self.has_shares = False
+        self.has_shares = self.has_divided_loop = False
         self._is_in_share = False
         self._evaluations.clear()
         self._follows_imitation = False
@@ -458,6 +471,11 @@ class World:
         return self.place is Place.OUTSIDE and self._num_ranks_present == self.job_size
 
     @property
+    def is_complete(self) -> bool:
+        """Whether the job has as many workers as ranks."""
+        return self._num_ranks_present == self.job_size
+
+    @property
     def _num_ranks_present(self) -> int:
         """The number of ranks that come to this place outside of batches; real ones do, also after a failure."""
         if (loop := self.loop) is not None:
@@ -570,7 +588,8 @@ class World:
         """
         loop = self.loop
         caller = calling_frame()
-        if loop is None or loop.is_catching_up or self._is_in_share or (caller is not None and is_framework(caller)):
+        is_of_share = self._is_in_share and (is_true or not self.has_divided_loop)
+        if loop is None or loop.is_catching_up or is_of_share or (caller is not None and is_framework(caller)):
             return
         frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
         is_of_metric = frame is not caller
@@ -587,7 +606,7 @@ class World:
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
             raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
         if (loop := self.loop) is not None:
-            return exchange.in_training(loop, call, lambda: self.rank, value)
+            return exchange.in_training(loop, call, lambda: self.rank, value, is_divided=self.has_divided_loop)
         if not hidden_variables:
             return {rank: value}
         if (stay := self.stay) is not None:

@@ -53,6 +53,15 @@ def evaluate(
 
     In a training the workers share the batches, and a replay takes the output from the journal.
     """
+    try:
+        return _evaluate(trainer, job, dataloader, plain_loop, generation)
+    finally:
+        trainer.callback_handler.eval_dataloader = dataloader  # callbacks may loop over it
+
+
+def _evaluate(
+    trainer: Any, job: Job | None, dataloader: Any, plain_loop: PlainLoop, generation: Generation | None
+) -> Any:
     if job is None or not Runtime(job).is_between_batches:
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     output = None

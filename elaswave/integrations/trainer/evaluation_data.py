@@ -17,7 +17,7 @@ from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.own_loaders import unread_copy
-from elaswave.integrations.trainer.loaders import is_prepared, whole_of
+from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
 from elaswave.script.data.own_iteration import has_own_iteration
 
 NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
@@ -58,7 +58,8 @@ class RoundLoader:
     """
 
     def __init__(self, given: Any, rounds: Rounds, *, dispatches: bool, shows_rank_0: bool) -> None:
-        given = self._given = whole_of(given)
+        self._given = given
+        given = checked_whole_of(given)
         self._is_prepared = is_prepared(given)
         self._loader = given.base_dataloader if self._is_prepared else given
         self._rounds = rounds

@@ -16,9 +16,10 @@ from accelerate.data_loader import (
 from torch.utils.data import DistributedSampler
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel, launched
+from elaswave.integrations.interface import data_parallel, divided_work, launched
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
+from elaswave.integrations.interface.places import Place
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.script.data.batch_sizes import batch_size_of, with_batch_size
 
@@ -27,6 +28,11 @@ ORIGIN = "_elaswave_origin"  # the attribute of a rank's loader that has its `Or
 UNSPLIT = (
     "needs a loader with a batch_size that the number of ranks divides",
     "leave it out, and give each rank its own batch size",
+)
+CHANGED = ("has no effect where a worker loads the batches of other ranks", "make that change before it is prepared")
+ALL_BATCHES = (
+    "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
+    "length that the script has taken earlier may be too small; see docs/evaluation.md"
 )
 
 
@@ -51,6 +57,32 @@ class RankLoader(DataLoaderShard):
         return super().__iter__() if world.has_all_ranks else iter(vars(self)[ORIGIN].whole)
 
 
+class EvaluationLoader(DataLoaderShard):
+    """A rank's prepared evaluation loader. Where the ranks can't divide a loop of the script, that gets all batches."""
+
+    _is_read_in_batches = False
+
+    def __len__(self) -> int:
+        is_divided = (
+            world.is_complete and not self._is_read_in_batches
+            if world.place is Place.BATCH
+            else divided_work.divides_loop(world)
+        )
+        return super().__len__() if is_divided else len(whole_of(self))
+
+    def __iter__(self) -> Generator[Any, None, None]:
+        rank = divided_work.rank_for_loop(world, "the loop over an evaluation loader")
+        if rank is None:
+            self._is_read_in_batches |= world.place is Place.BATCH
+            if not world.is_repeating:
+                world.tell(ALL_BATCHES)
+            yield from checked_whole_of(self)
+            return
+        self.batch_sampler.process_index = rank % self.batch_sampler.num_processes
+        with world.in_share():
+            yield from super().__iter__()
+
+
 class DispatchedLoader(DataLoaderDispatcher):
     """A prepared stream. A loop of the script gets all batches, as no replacement could repeat their broadcasts."""
 
@@ -66,6 +98,7 @@ class Preparation:
         self._config = accelerator.dataloader_config
         self._group_size = group_size
         self.is_for_rank = False
+        self._is_for_evaluation = False
 
     @classmethod
     def of(cls, accelerator: Any, group_size: int) -> "Preparation":
@@ -80,10 +113,23 @@ class Preparation:
         with replaced(self, is_for_rank=bool(launched.unedited_script) and self._group_size == 1):
             yield
 
+    @contextmanager
+    def making_loader(self, *, is_training: bool) -> Iterator[None]:
+        """Let the Trainer make a loader in this context; as a single process, unless it is a rank's training loader."""
+        if self.is_for_rank:
+            yield
+            return
+        has_ranks = bool(launched.unedited_script) and self._group_size == 1 and world.size > 1
+        with replaced(self, _is_for_evaluation=has_ranks and not is_training), world.alone():
+            yield
+
     def __call__(self, loader: Any, *args: Any, **more: Any) -> Any:
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
         own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
+        if self._is_for_evaluation and not (has_stream(loader) or self._config.dispatch_batches):
+            with world.alone(False), data_parallel.keeping_order(loader):
+                own = _as(EvaluationLoader, self._prepare(loader, *args, **more))
         divided = self._with_batches_of_ranks(loader)
         with world.alone(), replaced(self._config, dispatch_batches=False, split_batches=False):
             whole = _as(WholeLoader, self._prepare(divided, *args, **more))
@@ -111,7 +157,8 @@ def _settings_of(prepared: Any) -> list[Any]:
     """Return the public attributes by which a prepared loader makes its batches."""
     base = prepared.base_dataloader
     parts = [base, base.batch_sampler] if isinstance(base.batch_sampler, BatchSamplerShard) else [base]
-    return [value for part in parts for name, value in vars(part).items() if not name.startswith("_")]
+    left_out = ("_", "process_index") if type(prepared) is EvaluationLoader else "_"
+    return [value for part in parts for name, value in vars(part).items() if not name.startswith(left_out)]
 
 
 def _as(kind: type, prepared: Any) -> Any:
@@ -123,13 +170,24 @@ def _as(kind: type, prepared: Any) -> Any:
 
 def is_prepared(loader: Any) -> bool:
     """Return whether this is Accelerate's wrapper around a loader, and no subclass with its own iteration."""
-    kinds = DataLoaderShard, DataLoaderDispatcher, WholeLoader, RankLoader, DispatchedLoader
+    kinds = DataLoaderShard, DataLoaderDispatcher, WholeLoader, RankLoader, EvaluationLoader, DispatchedLoader
     return any(getattr(type(loader), "__iter__", None) is kind.__iter__ for kind in kinds)
 
 
 def whole_of(loader: Any) -> Any:
     """Return the loader with the batches of all ranks, if this is a rank's prepared loader; otherwise the loader."""
-    return vars(loader)[ORIGIN].whole if type(loader) in (RankLoader, DispatchedLoader) else loader
+    return vars(loader)[ORIGIN].whole if type(loader) in (RankLoader, EvaluationLoader, DispatchedLoader) else loader
+
+
+def checked_whole_of(loader: Any) -> Any:
+    """Return `whole_of` a loader, and fall back or warn if the script has changed only its rank's evaluation loader."""
+    if type(loader) is EvaluationLoader and _has_changed(loader, vars(loader)[ORIGIN]):
+        launched.report_difference(NotElastic("an evaluation loader", "changed after it was prepared", *CHANGED))
+    return whole_of(loader)
+
+
+def _has_changed(own: Any, origin: Origin) -> bool:
+    return not all(map(operator.is_, _settings_of(own), origin.settings))
 
 
 def hook_of(trainer: Any, get_train_dataloader: Callable[[], Any]) -> LoaderHook:
@@ -150,7 +208,7 @@ def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
 
 def _is_divided_by_accelerate_alone(own: Any, origin: Origin) -> bool:
     """Return whether the ranks' loaders are parts of one loader, and the script hasn't changed them since."""
-    if not all(map(operator.is_, _settings_of(own), origin.settings)):
+    if _has_changed(own, origin):
         return False
     whole = origin.whole.base_dataloader
     if not has_stream(whole):

@@ -9,13 +9,16 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cache
 from typing import Any, Self
 
 import numpy as np
 import torch
 
+from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
@@ -32,6 +35,10 @@ SAMPLER_RANK = Patch(
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
 UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
 PIECE_INDICES = 1 << 14  # indices that are read at a time
+HIDDEN_GROUP = (
+    "a sampler asks for the process group, and finds none, as the job divides its batches among the ranks. If it would "
+    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/loaders.md"
+)
 
 
 class PackedBatches:
@@ -240,11 +247,24 @@ def _without_ranks() -> Iterator[None]:
     SAMPLER_RANK.check()
     is_initialized = torch.distributed.is_initialized
     reader = threading.current_thread()
-    torch.distributed.is_initialized = lambda: threading.current_thread() is not reader and is_initialized()
+
+    def answer() -> bool:
+        if threading.current_thread() is not reader:
+            return is_initialized()
+        if this_worker.is_unedited:
+            _warn_of_hidden_group()
+        return False
+
+    torch.distributed.is_initialized = answer
     try:
         yield
     finally:
         torch.distributed.is_initialized = is_initialized
+
+
+@cache
+def _warn_of_hidden_group() -> None:
+    log.warning(HIDDEN_GROUP)
 
 
 def _may_show_ranks() -> bool:

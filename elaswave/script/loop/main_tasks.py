@@ -102,6 +102,7 @@ class MainTasks:
         self._meetings: Meetings | None = None  # since the last training
         self._announcer = Announcer()
         self._told = ""
+        self._before_recovery = -1, 0  # agreements and workers, when this one last recovered in a wait for the main one
 
     def follow(self, loop: "Loop") -> None:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
@@ -453,6 +454,7 @@ class MainTasks:
             except PeerLost:
                 if loop.engine.abandon_step():  # it will be repeated, and the question with it
                     return
+                self._before_recovery = loop.workers.agreements, self.workers_at_this_place(loop)
                 loop.workers.recover()
                 continue
             if task is None:
@@ -462,6 +464,15 @@ class MainTasks:
             position = self._last_claim_position = self._position() or b""
             if not position:  # the step is abandoned
                 return
+
+    def workers_at_this_place(self, loop: "Loop") -> int:
+        """Return the number of workers, as every one of them knows it at this place in the script.
+
+        One that has waited for the main worker may know of a failure of which the others learn only at a later place.
+        """
+        agreements, before = self._before_recovery
+        present = len(loop.workers.ids)
+        return before if agreements == loop.workers.agreements and present > 1 else present
 
     def _await_answer(self, loop: "Loop", position: bytes) -> JointTask | None:
         """Wait until the main worker is past a position, or begins a joint task there, which is then returned.
