@@ -32,13 +32,9 @@ from elaswave.integrations.accelerate.shares import DispatchedShare, RankShare
 from elaswave.integrations.accelerate.trigger import Trigger
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.loops.batchwise import (
-    POSITION_FILE,
-    BatchwiseTraining,
-    check_script_state,
-    read_position,
-    write_position,
-)
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
+from elaswave.integrations.interface.loops.loop_checks import check_script_state
+from elaswave.integrations.interface.loops.position_file import POSITION_FILE, read_position, write_position
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.own_loaders import divides_itself, has_stream
 from elaswave.integrations.interface.releases import check_releases

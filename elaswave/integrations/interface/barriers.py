@@ -134,7 +134,7 @@ class Barriers:
         After a training, `patience_s` extends the timeout of collectives.
         """
         if self._world.is_in_real_batch:
-            self._world.gather_in_batch("barrier", None, is_of_script=False)
+            self._world.collectives.gather_in_batch("barrier", None, is_of_script=False)
         else:
             self.meet_in_batch()
         if not self._world.is_with_others:
@@ -152,7 +152,7 @@ class Barriers:
         loop = self._world.loop
         if loop is None or not loop.ranks.are_several or self._world.place is not Place.OUTSIDE or main_tasks.is_alone:
             return False
-        self._world.exchange_outside("barrier", self._world.rank, None, None)
+        self._world.collectives.exchange_outside("barrier", self._world.rank, None, None)
         return True
 
     def _barrier(self) -> object:

@@ -84,4 +84,4 @@ def _have_all_come(world: World, name: str) -> bool:
         return exchange.have_all_come(loop, name, lambda: world.rank, world.size)
     if world.stay is None:
         return False
-    return sorted(world.exchange_outside(name, world.rank, None, None) or ()) == [*range(world.size)]
+    return sorted(world.collectives.exchange_outside(name, world.rank, None, None) or ()) == [*range(world.size)]

@@ -8,16 +8,14 @@ evaluation in rounds. Where ranks are imitated, the rest depends on where the sc
 - Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
 """
 
-import copy
 import os
 import threading
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_map
 from torch.utils.data import get_worker_info
 
 from elaswave.base.log import log
@@ -26,7 +24,8 @@ from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
 from elaswave.integrations.interface.barriers import Barriers
-from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
+from elaswave.integrations.interface.callers import calling_frame, describe_call
+from elaswave.integrations.interface.collectives import Collectives
 from elaswave.integrations.interface.places import ImitatedRank, Place
 from elaswave.integrations.interface.reductions import reduced
 from elaswave.integrations.interface.role import Role
@@ -36,19 +35,9 @@ from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import is_worker, this_worker
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.loop import corrections
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 
-METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
-OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}  # arguments that collectives so named overwrite
-BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
-HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
-MAY_REPEAT = (
-    "{call} follows an evaluation of which every worker has seen all batches. If it adds up or gathers what the script "
-    "has counted there, it has each batch once for every worker"
-)
-FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 WHILE_LOADING = (
     "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
     "call it where the batch is computed",
@@ -79,6 +68,7 @@ class World:
         self.subgroups = Subgroups(self, role)
         self._before = exchange.BeforeTraining()
         self._after = exchange.AfterTraining()
+        self.collectives = Collectives(self, role, self._before, self._after)
         self.barriers = Barriers(self, role, self._before)
         self.barrier = self.barriers.barrier
         self.framework_barrier = self.barriers.framework_barrier
@@ -87,11 +77,6 @@ class World:
         self._pid = os.getpid()
         self._thread = threading.local()
         self._evaluations = set[object]()  # a mark for each that is under way
-        self._has_gathered = False  # in the last of them
-        self._has_all_batches = False  # the script's variables have all of the last one, and nothing has gathered them
-        self._follows_imitation = False  # of an evaluation, since the last batch or share
-        self._knows_rank = False  # the script has asked for it since the last batch or collective
-        self._is_in_share = False
         self._told = set[str]()
         self.imitated: ImitatedRank | None = None
 
@@ -104,17 +89,22 @@ class World:
         This is for code of a framework that would otherwise divide work which the job divides itself. Where that
         code calls the script, `alone(False)` shows all ranks again.
         """
-        before = getattr(self._thread, "is_alone", False)
+        before = self.is_shown_alone
         self._thread.is_alone = is_alone
         try:
             yield
         finally:
             self._thread.is_alone = before
 
+    @property
+    def is_shown_alone(self) -> bool:
+        """Whether this thread is within `alone`."""
+        return getattr(self._thread, "is_alone", False)
+
     @contextmanager
     def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
         """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
-        before = self.imitated, getattr(self._thread, "is_alone", False)
+        before = self.imitated, self.is_shown_alone
         self.imitated = imitated
         self._thread.is_alone = False
         try:
@@ -131,14 +121,14 @@ class World:
         mark = object()
         self._evaluations.add(mark)
         self.has_shares = self.has_divided_loop = False
-        self._has_gathered = False
+        self.collectives.has_gathered = False
         try:
             yield
         finally:
             if mark in self._evaluations:
                 self._evaluations.remove(mark)
-                self._has_all_batches = not self._has_gathered
-                self._follows_imitation = True
+                self.collectives.has_all_batches = not self.collectives.has_gathered
+                self.collectives.follows_imitation = True
 
     def evaluate(self, batches: Iterable[Any]) -> Generator[Any, None, None]:
         """Yield each batch within its own context of `evaluating`.
@@ -148,9 +138,9 @@ class World:
         has_gathered = False
         for batch in _loaded_within(self.alone, batches):
             with self.evaluating():
-                self._has_gathered = has_gathered
+                self.collectives.has_gathered = has_gathered
                 yield batch
-                has_gathered = self._has_gathered
+                has_gathered = self.collectives.has_gathered
 
     def load_as_rank(self, stream: Iterable[Any], rank: int) -> Iterator[Any]:
         """Iterate over a stream whose code sees this rank and the world size, also in a loader's processes."""
@@ -207,9 +197,9 @@ class World:
 
     def note_divided_work(self) -> None:
         """Note that each rank does its own part of what follows, so that the next collective needs all of them."""
-        self._knows_rank = True
-        self._follows_imitation = False
-        self._has_all_batches = False
+        self.collectives.knows_rank = True
+        self.collectives.follows_imitation = False
+        self.collectives.has_all_batches = False
 
     def note_divided_loop(self) -> None:
         """Note for new workers that the following collectives belong to a loop over each rank's own batches."""
@@ -233,11 +223,11 @@ class World:
         Collectives there aren't checked for a missing rank: in a smaller job each worker sees all batches, and needs no
         other rank's value.
         """
-        self._is_in_share = True
+        self.collectives.is_in_share = True
         try:
             yield
         finally:
-            self._is_in_share = False
+            self.collectives.is_in_share = False
 
     def begin_batch(self) -> None:
         """Note that a training batch begins, and forget earlier evaluations.
@@ -245,11 +235,11 @@ class World:
         An iterator over an evaluation's batches may have been left open.
         """
         self.has_shares = self.has_divided_loop = False
-        self._is_in_share = False
+        self.collectives.is_in_share = False
         self._evaluations.clear()
-        self._follows_imitation = False
-        self._has_all_batches = False
-        self._knows_rank = False
+        self.collectives.follows_imitation = False
+        self.collectives.has_all_batches = False
+        self.collectives.knows_rank = False
         if (loop := self.loop) is not None:
             loop.collectives.begin_work()
             if self.tasks.are_open and loop.status.is_computing:
@@ -320,7 +310,7 @@ class World:
 
         That is in code that sees a single process, in a batch, or outside of batches.
         """
-        if getattr(self._thread, "is_alone", False) or self.is_in_child or self.job_size == 1:
+        if self.is_shown_alone or self.is_in_child or self.job_size == 1:
             return Place.ALONE
         if self.imitated is not None:
             return Place.BATCH
@@ -341,7 +331,7 @@ class World:
     def has_other_ranks(self) -> bool:
         """Whether other ranks have values that this worker lacks."""
         place = self.place
-        return place is Place.BATCH or (place is Place.OUTSIDE and not self._has_all_batches)
+        return place is Place.BATCH or (place is Place.OUTSIDE and not self.collectives.has_all_batches)
 
     # -- size and rank -----------------------------------------------------------------------------------------
 
@@ -361,8 +351,8 @@ class World:
         """
         if self.place is not Place.OUTSIDE or not successor.is_script_asking():
             return self.rank
-        self._knows_rank = True
-        self._has_all_batches = False
+        self.collectives.knows_rank = True
+        self.collectives.has_all_batches = False
         if arrival.is_spare() and self.loop is None and self.stay is None:  # the script may store its rank
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
@@ -387,7 +377,7 @@ class World:
         """The rank whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
         return 0 if self.imitated is None else self.imitated.rank
 
-    def _membership(self) -> tuple[View, str, str] | None:
+    def membership(self) -> tuple[View, str, str] | None:
         """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
         if (loop := self.loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.status.main_id
@@ -407,7 +397,7 @@ class World:
             return loop.ranks.own
         if loop is not None and loop.assignment.partners > 1:
             return model_parallel.index_of(loop) or 1
-        if (membership := self._membership()) is None:
+        if (membership := self.membership()) is None:
             return exchange.launched_rank() or 1
         view, own_id, main_id = membership
         return view.rank_of(own_id) or view.rank_of(main_id) or 1
@@ -429,7 +419,7 @@ class World:
         """Whether this is the first worker of a node that doesn't have the main one."""
         if arrival.has_one_node() or self._role.is_in_extra_batch:
             return False
-        if (membership := self._membership()) is None:
+        if (membership := self.membership()) is None:
             is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
             return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
         view, own_id, main_id = membership
@@ -443,7 +433,7 @@ class World:
 
     def ranks_present(self, name: str) -> list[int]:
         """Return the ranks that have a worker. This is a collective."""
-        return sorted(self.exchange_outside(name, self.rank, None, None) or range(self.size))
+        return sorted(self.collectives.exchange_outside(name, self.rank, None, None) or range(self.size))
 
     def claim_last_task(self) -> bool:
         """Return whether this worker is to do what the last rank does. If that has no worker, the main one is."""
@@ -486,13 +476,13 @@ class World:
 
     def gather(self, name: str, value: Any) -> list[Any]:
         """Return the values of all ranks; only this worker's value if it has all the data."""
-        return self._collect(name, value, source=None)
+        return self.collectives.collect(name, value, source=None)
 
     def reduce(self, name: str, tensor: torch.Tensor, reduction: str) -> torch.Tensor:
         return reduced(name, [part.to(tensor.device) for part in self.gather(name, tensor)], reduction)
 
     def broadcast(self, name: str, value: Any, source: int) -> Any:
-        values = self._collect(name, value, source=source)
+        values = self.collectives.collect(name, value, source=source)
         return values[source % len(values)]
 
     def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
@@ -510,61 +500,7 @@ class World:
 
         A script must do that on every worker, so all then take part in the evaluation.
         """
-        return self._has_gathered
-
-    def _collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
-        """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
-
-        Returns the values of all ranks, or a list of one value if that is all the caller needs.
-        """
-        place = self.place
-        if place is Place.ALONE:
-            self._has_gathered |= not getattr(self._thread, "is_alone", False)
-            return [value]
-        if self.imitated is not None:
-            return self.imitated.gather(name, value)
-        caller = calling_frame()
-        call = describe_call(name, caller)
-        if place is Place.BATCH:
-            return self.gather_in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
-        rank = self.rank
-        values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source) or {}
-        if source is not None and (source in values or not values):
-            is_following = (loop := self.loop) is not None and loop.is_catching_up
-            return [value if source == rank and not is_following else values.get(source, value)]
-        if values:
-            is_true = all(other in values for other in range(self.size))
-            self._review(call, () if self._has_all_batches and not is_true else [*values.values()], is_true=is_true)
-        if self._has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
-            self.tell(HAS_ALL.format(call=call))
-            return [value]
-        if self._follows_imitation and source is None and len(values) > 1:
-            self.tell(MAY_REPEAT.format(call=call))
-        return self._for_all_ranks(call, values or {rank: value})
-
-    def gather_in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
-        """Return the values of all ranks for a collective within a batch.
-
-        A batch that leaves no trace, as in a replay, gets its own value for every rank.
-        """
-        loop = self.loop
-        assert loop is not None
-        if loop.status.is_computing and not loop.is_catching_up:
-            if is_of_script:
-                loop.collectives.note_script_call()
-            if is_of_script and loop.collectives.were_imitated:
-                self.tell(corrections.REAL_COLLECTIVES)
-            exchange.check_storable(call, value)
-            values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self.size)
-            if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
-                self._review(call, values or [value], is_true=values is not None)
-            if values is not None:
-                return values
-            if is_of_script and not loop.script.will_put_back:
-                self.tell(BETWEEN_BATCHES.format(call=call))
-        other = tree_map(_detached, value)
-        own_rank = self.rank
-        return [value if rank == own_rank else other for rank in range(self.size)]
+        return self.collectives.has_gathered
 
     def expect_collective_in_backward(self) -> None:
         """Keep the workers' group free in this step's backward passes, as a collective may come there."""
@@ -579,59 +515,6 @@ class World:
         if (loop := self.loop) is not None and loop.assignment.partners > 1:
             reason = "has gradients, which excludes tensor and context parallelism"
             raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
-
-    def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Keep a collective's result from steering the training, as by an early stop, if it lacks a rank.
-
-        With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
-        warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
-        """
-        loop = self.loop
-        caller = calling_frame()
-        is_of_share = self._is_in_share and (is_true or not self.has_divided_loop)
-        if loop is None or loop.is_catching_up or is_of_share or (caller is not None and is_framework(caller)):
-            return
-        frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
-        is_of_metric = frame is not caller
-        num_outputs = 0 if is_of_metric else next((n for name, n in OUTPUTS.items() if call.startswith(name)), 0)
-        steering = loop.ranks.steering
-        site = steering.site_of(call, frame, num_outputs=num_outputs, is_of_metric=is_of_metric)
-        if is_true:
-            steering.note_true_values(site, values)
-        elif warning := steering.review_stand_in(site, frame, values):
-            self.tell(warning)
-
-    def exchange_outside(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
-        """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
-        if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
-            raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
-        if (loop := self.loop) is not None:
-            return exchange.in_training(loop, call, lambda: self.rank, value, is_divided=self.has_divided_loop)
-        if not hidden_variables:
-            return {rank: value}
-        if (stay := self.stay) is not None:
-            return self._after.exchange(stay, call, rank, value)
-        return self._before.exchange(call, value, self._role.job, source=source)
-
-    def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
-        """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
-
-        Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
-        """
-        ranks = range(self.size)
-        present = [values[rank] for rank in sorted(values)]
-        knew_rank = self._knows_rank
-        self._knows_rank = False
-        missing = [str(rank) for rank in ranks if rank not in values]
-        loop = self.loop
-        is_following = self._membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
-        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
-            lacking = f"rank {', '.join(missing)}"
-            if knew_rank and loop is None:
-                reason = f"lacks {lacking}, and the script may have divided its work by rank"
-                raise NotElastic("a collective", call, reason, "run that part again with all workers")
-            self.tell(FILLED.format(call=call, ranks=lacking))
-        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
 
     def tell(self, text: str) -> None:
         """Warn once, on the main worker."""
@@ -650,11 +533,3 @@ def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches:
         if batch is NO_BATCH:
             return
         yield batch
-
-
-def _stand_in(present: list[Any], rank: int) -> Any:
-    return tree_map(_detached, present[rank % len(present)])
-
-
-def _detached(leaf: Any) -> Any:
-    return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf

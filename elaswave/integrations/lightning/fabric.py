@@ -13,7 +13,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role, world
-from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, check_script_state
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
+from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.own_loaders import LoaderHook, loader_of_job, sampler_of_present_rank
 from elaswave.integrations.interface.runtime import Runtime

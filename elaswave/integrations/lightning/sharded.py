@@ -17,7 +17,7 @@ from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role
-from elaswave.integrations.interface.loops.batchwise import check_script_state
+from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import ProgressBar, TrainerFn, is_overridden

@@ -1,35 +1,28 @@
 """Training for frameworks whose loops see one batch at a time; shared by Accelerate and Fabric."""
 
 import copy
-import json
-import math
-import os
 import weakref
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from pathlib import Path
-from types import CodeType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
-from elaswave.base.log import worker_log
-from elaswave.config import Config, ScriptState
 from elaswave.core.ending import errors_end_worker
 from elaswave.engines.selection import loop_for_kept_models
-from elaswave.errors import ConfigError, NotElastic
+from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched, step_size
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
+from elaswave.integrations.interface.loops.loop_checks import LoopChecks, place_in_script
 from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
-from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data import bookmark
@@ -38,16 +31,14 @@ from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import corrections
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
-from elaswave.script.variables.objects import frames_above, is_of_script
+from elaswave.script.variables.objects import frames_above
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.loops.prepared_loader import Loader
 
 Epoch = Generator[Any, None, None]
-ShareOf = Callable[[DataLoader, int, int], "Share"]
 
-POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
-POSITION_FORMAT = 1
+
 OWN_GRADIENTS = "each rank adds up the gradients of its own samples, so their last digits differ"
 DIVIDES_LOSS = "each loss is divided by the accumulation before its backward pass, so the last digits may differ"
 SKIPPED = "_skipped"  # logged by a batch that the script has left out
@@ -56,56 +47,6 @@ LEFT_TOO_SOON = (
     "write the `break` or `return` on one line of its own, outside of `with` and `finally`",
 )
 ACCUMULATED_MAX = 256  # steps without an update that a job's probation waits for
-LET_ACCUMULATE = (
-    "Call step() after every {backward}, and let the framework accumulate: see docs/accelerate.md and docs/lightning.md"
-)
-NO_OPTIMIZER = ("the framework has got no optimizer", "give it to accelerator.prepare or fabric.setup")
-EDITED_GRADIENTS = (
-    (
-        "holds the mean of all ranks after every batch here, but without gradient synchronization it would hold this "
-        "rank's own"
-    ),
-    "clip or scale gradients only right before optimizer.step()",
-)
-BRANCHES_BY_COUNTER = (
-    (
-        "the loop chooses between them by a counter of its own, which a worker with the batches of other ranks would "
-        "advance too early"
-    ),
-    "Count with enumerate, or call it in one place, within no_sync or a nullcontext",
-)
-EDITS_BY_COUNTER = (
-    "a worker with the batches of several ranks may have advanced a counter of the script that decides this",
-    "Change gradients after every batch, or only if accelerator.sync_gradients",
-)
-ADVANCED_IN_BODY = (
-    "advances in the body of the training loop, and so once more for each batch that an elastic job repeats",
-    "Compute the value from a count of the steps, or load both data sets with one loader over torch's StackDataset",
-)
-
-
-class Share(Protocol):
-    """A rank's part of an evaluation, as its framework deals it out with its `loader`."""
-
-    loader: Any
-
-    def __len__(self) -> int: ...
-
-    def batches(self, epoch: int) -> Iterator[Any]: ...
-
-
-def check_script_state(job: Job | None, *, is_sharded: bool) -> None:
-    """Raise ConfigError if `elasticity.script_state` has a value with which such a loop can't be elastic.
-
-    Call this before a job is joined: an unedited script then keeps its processes.
-    """
-    config = with_launcher_settings(Config(), os.environ) if job is None else job.member.config
-    if config.elasticity.script_state is ScriptState.EXPLICIT:
-        why = "can't let a loop of Accelerate or Fabric take a failed worker's batches; use off, or job.steps"
-        raise ConfigError("elasticity.script_state", "explicit", why)
-    if is_sharded and config.elasticity.script_state is ScriptState.OFF:
-        why = "can't undo what the loop's body has counted when a step of a sharded model is repeated; use share"
-        raise ConfigError("elasticity.script_state", "off", why)
 
 
 class BatchwiseTraining:
@@ -152,6 +93,7 @@ class BatchwiseTraining:
         self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
         self.unused_loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
         self._backward_name = backward_name
+        self._checks = LoopChecks(self, backward_name)
         self._epoch_limit = epoch_limit
         self._divides_loss = divides_loss
         self._fallback_seed = fallback_seed
@@ -168,8 +110,6 @@ class BatchwiseTraining:
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
         self._is_behind_batches = False  # of a step, whose gradients the script has now
-        self._place_of_backward = list[Any]()  # of the step's first one
-        self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
         self._has_entered = False
         self._has_trained = False
@@ -186,7 +126,6 @@ class BatchwiseTraining:
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
         self._open_epoch: Callable[[], Epoch | None] = lambda: None
-        self._told = set[str]()
 
     @property
     def accumulate(self) -> int:
@@ -338,7 +277,7 @@ class BatchwiseTraining:
             has_other_parts = self.splits_batches and saved.get("counted", [workers])[0] != workers
             if resumes_within_epoch and "place" in saved and not has_other_parts:
                 if saved["counted"] != [workers, self.accumulate]:
-                    self._check_skipped(saved["place"][1], skipped)
+                    self._checks.check_skipped(saved["place"][1], skipped)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             bookmark.resume(loader, start)
@@ -418,25 +357,6 @@ class BatchwiseTraining:
         except TypeError:  # it has no length
             return True
 
-    def _check_skipped(self, batch: int, skipped: int) -> None:
-        """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.
-
-        `batch` is the checkpoint's position in the epoch, counted over all workers, and `skipped` counts for one. With
-        an unchanged size there is no check: the saved position is right, though a worker has more batches after a
-        failure.
-        """
-        workers = self.data_ranks
-        saved_batches = math.ceil(batch / workers)
-        if skipped != saved_batches:
-            reason = (
-                f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers"
-            )
-            remedy = (
-                "Resume with gradient_accumulation_steps as before; if the run began with N workers, with "
-                "ELASWAVE_WORKERS=N"
-            )
-            raise NotElastic("skip_first_batches", skipped, reason, remedy)
-
     def _batches_of(self, step: Step) -> Iterator[Any]:
         """Yield this worker's batches of a step, and then carry over the gradients if no optimizer has used them.
 
@@ -445,19 +365,18 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         if self._divides_loss:
             step._summed_rounds = data_parallel.rounds_in(len(step.batches), self.data_ranks)
-        self._edits = {}
+        self._checks.begin_step()
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
         self._is_skipped = False
         self._is_step_untouched = True
-        self._place_of_backward = []
         self._next_batch = next(self._batches, NO_BATCH)
         if self._next_batch is not NO_BATCH:
             loop.carried_gradients.show()
         while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
         if not (self._are_gradients_used or loop.replay.is_on):
-            self._check_accumulation(step)
+            self._checks.check_accumulation(step)
         self._carry_gradients()
 
     @property
@@ -472,7 +391,7 @@ class BatchwiseTraining:
         )
 
     @property
-    def _can_carry_gradients(self) -> bool:
+    def can_carry_gradients(self) -> bool:
         """Whether the script may accumulate gradients over steps by leaving out `optimizer.step()`.
 
         With a sharded model it may not, as each batch would pay for a snapshot.
@@ -480,28 +399,11 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         return loop.engine.computes_alone and self.accumulate == 1 and bool(loop.kept.optimizers)
 
-    def _check_accumulation(self, step: Step) -> None:
-        """Check that gradients which no optimizer has used can be carried into the next step.
-
-        Raises NotElastic if they can't. If the script has edited them, it falls back or gets a warning.
-        """
-        loop = loop_of(self.job)
-        if not self._can_carry_gradients:
-            missing = f"not called in step {step.number}"
-            if not loop.kept.optimizers:
-                raise NotElastic("optimizer.step()", missing, *NO_OPTIMIZER)
-            where = "in a sharded model" if self.accumulate == 1 else f"within steps of {self.accumulate} batches"
-            reason = f"gradients can't add up over batches {where}"
-            raise NotElastic("optimizer.step()", missing, reason, LET_ACCUMULATE.format(backward=self._backward_name))
-        if loop.carried_gradients.are_edited():
-            difference = NotElastic(".grad", "changed between two updates", *EDITED_GRADIENTS)
-            launched.fall_back_or_warn(difference, is_resumed=self.is_resumed)
-
     def _carry_gradients(self) -> None:
         """Carry the gradients of the finished step into the next one, if no optimizer has used them."""
         loop = loop_of(self.job)
         self._is_behind_batches = False
-        is_unused = self._can_carry_gradients and not self._are_gradients_used
+        is_unused = self.can_carry_gradients and not self._are_gradients_used
         this_worker.is_accumulating = is_unused and loop.member.step < ACCUMULATED_MAX
         loop.carried_gradients.end_step(is_unused=is_unused)
 
@@ -594,8 +496,8 @@ class BatchwiseTraining:
     def backward(self, loss: torch.Tensor, backward: Callable[[torch.Tensor], object], factor: float = 1.0) -> None:
         """Let `backward` compute the gradients of the batch's loss times a factor, and fetch the next batch."""
         if self._step is not None and self._awaits_backward:
-            self._check_branch()
-            self._take_back_gradients(self._step)
+            self._checks.check_branch()
+            self._checks.take_back_gradients(self._step)
             loop_of(self.job).carried_gradients.hide()
             factor *= self._step._before_backward()
         loop = loop_of(self.job) if self.is_training else None
@@ -603,26 +505,6 @@ class BatchwiseTraining:
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)
-
-    def _take_back_gradients(self, step: Step) -> None:
-        """Take a rank's sum from the script; raise NotElastic if it changes only those of some imitated ranks."""
-        is_edited = step._rank_gradients.take_back()
-        if is_edited is not None and self._edits.setdefault(self.present_round, is_edited) != is_edited:
-            raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
-
-    def _check_branch(self) -> None:
-        """Raise NotElastic if the batches of one step call `backward` from different places in the script.
-
-        A further batch of a step sees the script's counters advanced. They are put back, but a branch is not.
-        """
-        loop = loop_of(self.job)
-        may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
-        if loop.ranks.are_real or loop.replay.is_on or not (may_accumulate and self._can_carry_gradients):
-            return
-        place = _place_in_script()
-        self._place_of_backward = self._place_of_backward or place
-        if place != self._place_of_backward:
-            raise NotElastic(self._backward_name, "called in two places", *BRANCHES_BY_COUNTER)
 
     def _after_backward(self, loss: torch.Tensor) -> None:
         """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
@@ -639,9 +521,9 @@ class BatchwiseTraining:
             reason = "was called again for the same batch"
             remedy = "add the losses and call it once, or see docs/loop.md"
             raise NotElastic(self._backward_name, "called twice", reason, remedy)
-        self._check_loop()
+        self._checks.check_loop(self._script_loop)
         self._advance()
-        self._check_iterators()
+        self._checks.check_iterators(self._script_loop)
         loop = loop_of(self.job)
         if self._script_loop is not None and (loop.script.will_put_back or loop.status.step_is_abandoned):
             is_healthy = loop.ranks.are_own and not loop.status.step_is_abandoned
@@ -651,40 +533,6 @@ class BatchwiseTraining:
             # step, or repeats it. There the count is put back, and the script will leave its loop again.
             self._script_loop.trap_exit(NotElastic("return", f"step {self._step.number}", *LEFT_TOO_SOON))
 
-    def _check_loop(self) -> None:
-        """Record why the script's loop can't repeat a batch, if so, and refuse it if it would have to.
-
-        A run that has already trained with this loop only gets a warning, so that it isn't taken from its checkpoint.
-        """
-        refusal = None if self._script_loop is None else self._script_loop.refusal()
-        if refusal is None:
-            return
-        loop = loop_of(self.job)
-        loop.ranks.obstacle = loop.ranks.obstacle or refusal
-        if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
-            return
-        if not (self.is_resumed or this_worker.has_earlier_work):
-            raise refusal
-        world.tell(f"{refusal}. Until then, this run may make fewer updates than the script counts")
-
-    def _check_iterators(self) -> None:
-        """Refuse, or warn of, other iterators that the loop's body has advanced in a repeated batch.
-
-        A worker may be the only one to repeat a batch, so each worker warns for itself.
-        """
-        script = loop_of(self.job).script
-        moved = script.moved_iterators
-        if not moved or self._script_loop is None:
-            return
-        script.moved_iterators = {}
-        for path in sorted(path for number, path in moved.items() if number not in self._script_loop.feeding_ids):
-            difference = NotElastic("the iterator", f"{path}, {self._script_loop.place}", *ADVANCED_IN_BODY)
-            if this_worker.may_fall_back and not self.is_resumed:
-                raise difference
-            if path not in self._told:
-                self._told.add(path)
-                worker_log.warning(f"in step {self.job.step + 1}, {difference}")
-
     def norm_before_clipping(self, computed: Any) -> Any:
         """Return the gradient norm for the script, given the one that the framework's clipping has `computed`.
 
@@ -693,7 +541,7 @@ class BatchwiseTraining:
         if not (self.is_training and self.is_step_complete and loop_of(self.job).ranks.are_several):
             return computed
         loop = loop_of(self.job)
-        call_site = str([(code.co_qualname, line) for code, line in _place_in_script()[:1]])
+        call_site = str([(code.co_qualname, line) for code, line in place_in_script()[:1]])
         if loop.ranks.catch_up.is_for_real:
             return loop.ranks.catch_up.take_norm(call_site, computed)
         if not loop.replay.is_on:
@@ -735,12 +583,6 @@ class BatchwiseTraining:
         loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
-def _place_in_script() -> list[tuple[CodeType, int]]:
-    """Return the code and line of each of the script's own frames on the call stack, the innermost first."""
-    frames = (frame for frame in frames_above(0) if is_of_script(frame.f_globals.get("__name__", "")))
-    return [(frame.f_code, frame.f_lineno) for frame in frames]
-
-
 def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
     """Return the marks that tell which revision of the rules a saved run has followed.
 
@@ -748,16 +590,3 @@ def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
     """
     marks = corrections.marks(0)
     return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}
-
-
-def write_position(folder: Path, state: dict[str, Any]) -> None:
-    (folder / POSITION_FILE).write_text(json.dumps({"format": POSITION_FORMAT, **state}))
-
-
-def read_position(folder: Path) -> dict[str, Any]:
-    """Read the position of the training from a checkpoint's folder; raise ConfigError for an unknown format."""
-    state = json.loads((folder / POSITION_FILE).read_text())
-    if (number := state.get("format", POSITION_FORMAT)) != POSITION_FORMAT:
-        why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"
-        raise ConfigError("a checkpoint", str(folder), why)
-    return state

@@ -16,9 +16,9 @@ from elaswave.integrations.interface.callers import calling_frame
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops import shares
-from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining, Share, ShareOf
+from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
-from elaswave.integrations.interface.loops.shares import Stage
+from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.data.batch_sizes import batch_size_of

@@ -3,10 +3,13 @@
 Real ranks always do. A script that imports its adapter keeps all batches elsewhere, as its manual has promised.
 """
 
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
+from typing import Any, Protocol
 from weakref import WeakSet
 
 import torch
+from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.evaluation import early_weights
@@ -18,6 +21,19 @@ from elaswave.launch.worker import arrival
 from elaswave.script.loop.loop import Loop
 
 _evaluated_early = WeakSet[torch.nn.Module]()
+
+
+class Share(Protocol):
+    """A rank's part of an evaluation, as its framework deals it out with its `loader`."""
+
+    loader: Any
+
+    def __len__(self) -> int: ...
+
+    def batches(self, epoch: int) -> Iterator[Any]: ...
+
+
+ShareOf = Callable[[DataLoader, int, int], Share]
 
 
 class Stage(Enum):

@@ -1,0 +1,174 @@
+"""The gathers and broadcasts of a script, each served in the way that fits its place in the script."""
+
+import copy
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.utils._pytree import tree_map
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import exchange, model_parallel
+from elaswave.integrations.interface.callers import calling_frame, describe_call, is_framework, is_relay
+from elaswave.integrations.interface.places import Place
+from elaswave.integrations.interface.role import Role
+from elaswave.launch.worker import arrival, successor
+from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.script.loop import corrections
+from elaswave.script.loop.main_tasks import main_tasks
+
+if TYPE_CHECKING:
+    from elaswave.integrations.interface.world import World
+
+METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
+OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}  # arguments that collectives so named overwrite
+BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
+HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
+MAY_REPEAT = (
+    "{call} follows an evaluation of which every worker has seen all batches. If it adds up or gathers what the script "
+    "has counted there, it has each batch once for every worker"
+)
+FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
+
+
+class Collectives:
+    """Finds the values of all ranks for a collective, and tells where some are lacking.
+
+    Attributes:
+        has_gathered: the script has called a collective in the last evaluation in which it has got all batches.
+        has_all_batches: its variables have all batches of that evaluation, and nothing has gathered them.
+        follows_imitation: there was such an evaluation since the last batch or share.
+        knows_rank: the script has asked for its rank since the last batch or collective.
+        is_in_share: the script loops over its rank's share of an evaluation.
+    """
+
+    def __init__(
+        self, world: "World", role: Role, before: exchange.BeforeTraining, after: exchange.AfterTraining
+    ) -> None:
+        self._world = world
+        self._role = role
+        self._before = before
+        self._after = after
+        self.has_gathered = False
+        self.has_all_batches = False
+        self.follows_imitation = False
+        self.knows_rank = False
+        self.is_in_share = False
+
+    def collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
+        """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
+
+        Returns the values of all ranks, or a list of one value if that is all the caller needs.
+        """
+        place = self._world.place
+        if place is Place.ALONE:
+            self.has_gathered |= not self._world.is_shown_alone
+            return [value]
+        if self._world.imitated is not None:
+            return self._world.imitated.gather(name, value)
+        caller = calling_frame()
+        call = describe_call(name, caller)
+        if place is Place.BATCH:
+            return self.gather_in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
+        rank = self._world.rank
+        values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source) or {}
+        if source is not None and (source in values or not values):
+            is_following = (loop := self._world.loop) is not None and loop.is_catching_up
+            return [value if source == rank and not is_following else values.get(source, value)]
+        if values:
+            is_true = all(other in values for other in range(self._world.size))
+            self._review(call, () if self.has_all_batches and not is_true else [*values.values()], is_true=is_true)
+        if self.has_all_batches and source is None and (not values or exchange.are_equal(values.values())):
+            self._world.tell(HAS_ALL.format(call=call))
+            return [value]
+        if self.follows_imitation and source is None and len(values) > 1:
+            self._world.tell(MAY_REPEAT.format(call=call))
+        return self._for_all_ranks(call, values or {rank: value})
+
+    def gather_in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+        """Return the values of all ranks for a collective within a batch.
+
+        A batch that leaves no trace, as in a replay, gets its own value for every rank.
+        """
+        loop = self._world.loop
+        assert loop is not None
+        if loop.status.is_computing and not loop.is_catching_up:
+            if is_of_script:
+                loop.collectives.note_script_call()
+            if is_of_script and loop.collectives.were_imitated:
+                self._world.tell(corrections.REAL_COLLECTIVES)
+            exchange.check_storable(call, value)
+            values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size)
+            if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
+                self._review(call, values or [value], is_true=values is not None)
+            if values is not None:
+                return values
+            if is_of_script and not loop.script.will_put_back:
+                self._world.tell(BETWEEN_BATCHES.format(call=call))
+        other = tree_map(_detached, value)
+        own_rank = self._world.rank
+        return [value if rank == own_rank else other for rank in range(self._world.size)]
+
+    def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
+        """Keep a collective's result from steering the training, as by an early stop, if it lacks a rank.
+
+        With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
+        warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
+        """
+        loop = self._world.loop
+        caller = calling_frame()
+        is_of_share = self.is_in_share and (is_true or not self._world.has_divided_loop)
+        if loop is None or loop.is_catching_up or is_of_share or (caller is not None and is_framework(caller)):
+            return
+        frame = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) in METRICS)
+        is_of_metric = frame is not caller
+        num_outputs = 0 if is_of_metric else next((n for name, n in OUTPUTS.items() if call.startswith(name)), 0)
+        steering = loop.ranks.steering
+        site = steering.site_of(call, frame, num_outputs=num_outputs, is_of_metric=is_of_metric)
+        if is_true:
+            steering.note_true_values(site, values)
+        elif warning := steering.review_stand_in(site, frame, values):
+            self._world.tell(warning)
+
+    def exchange_outside(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+        """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
+        if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
+            raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
+        if (loop := self._world.loop) is not None:
+            return exchange.in_training(
+                loop, call, lambda: self._world.rank, value, is_divided=self._world.has_divided_loop
+            )
+        if not hidden_variables:
+            return {rank: value}
+        if (stay := self._world.stay) is not None:
+            return self._after.exchange(stay, call, rank, value)
+        return self._before.exchange(call, value, self._role.job, source=source)
+
+    def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
+        """Return a value for every rank; the values of present ranks stand in for the missing ones, with a warning.
+
+        Raises NotElastic instead outside of a training, if the script may have divided its work by rank.
+        """
+        ranks = range(self._world.size)
+        present = [values[rank] for rank in sorted(values)]
+        knew_rank = self.knows_rank
+        self.knows_rank = False
+        missing = [str(rank) for rank in ranks if rank not in values]
+        loop = self._world.loop
+        is_following = self._world.membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
+            lacking = f"rank {', '.join(missing)}"
+            if knew_rank and loop is None:
+                reason = f"lacks {lacking}, and the script may have divided its work by rank"
+                raise NotElastic("a collective", call, reason, "run that part again with all workers")
+            self._world.tell(FILLED.format(call=call, ranks=lacking))
+        return [values[rank] if rank in values else copy.deepcopy(_stand_in(present, rank)) for rank in ranks]
+
+
+def _stand_in(present: list[Any], rank: int) -> Any:
+    return tree_map(_detached, present[rank % len(present)])
+
+
+def _detached(leaf: Any) -> Any:
+    return leaf.detach() if isinstance(leaf, torch.Tensor) else leaf
