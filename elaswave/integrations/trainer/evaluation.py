@@ -20,6 +20,7 @@ from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.integrations.trainer.evaluation_data import RoundLoader
 from elaswave.integrations.trainer.generation import whole_weights
+from elaswave.integrations.trainer.loaders import EvaluationLoader
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.integrations.trainer.steps import StepAbandoned
 from elaswave.job import Job
@@ -56,7 +57,8 @@ def evaluate(
     try:
         return _evaluate(trainer, job, dataloader, plain_loop, generation)
     finally:
-        trainer.callback_handler.eval_dataloader = dataloader  # callbacks may loop over it
+        if type(dataloader) is EvaluationLoader:  # callbacks may loop over it
+            trainer.callback_handler.eval_dataloader = dataloader
 
 
 def _evaluate(

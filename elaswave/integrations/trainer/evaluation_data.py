@@ -111,6 +111,8 @@ class RoundLoader:
                     yield present.batch_of(self._shown_rank)
         finally:
             state._remove_dataloader(self)
+            if self._is_prepared:
+                vars(self._given).update(end_of_dataloader=self.end_of_dataloader, remainder=self.remainder)
 
     def _of_indices(self, by_rank: Sequence[Sequence[Any]]) -> Generator[RoundData, None, None]:
         """Yield the rounds of an indexed data set, given the batches of indices of each rank."""
