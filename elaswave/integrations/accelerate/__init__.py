@@ -36,13 +36,12 @@ from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.loops.position_file import POSITION_FILE, read_position, write_position
 from elaswave.integrations.interface.loops.prepared_loader import Loader
-from elaswave.integrations.interface.own_loaders import divides_itself, has_stream
+from elaswave.integrations.interface.own_loaders import divides_itself, has_stream, without_own_iteration
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
-from elaswave.script.data.own_iteration import without_own_iteration
 from elaswave.state.checkpoint import remote, updates
 
 if TYPE_CHECKING:

@@ -13,10 +13,21 @@ from elaswave.integrations.interface.launched import loading_as_rank, role, worl
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.launch.worker import arrival
 from elaswave.script.data.order import length_of
-from elaswave.script.data.own_iteration import has_own_iteration
+from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import compared
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
+
+__all__ = [
+    "LoaderHook",
+    "divides_itself",
+    "has_own_iteration",
+    "has_stream",
+    "loader_of_job",
+    "sampler_of_present_rank",
+    "unread_copy",
+    "without_own_iteration",
+]
 
 
 class LoaderHook:

@@ -16,7 +16,12 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.loops.prepared_loader import Loader
-from elaswave.integrations.interface.own_loaders import LoaderHook, loader_of_job, sampler_of_present_rank
+from elaswave.integrations.interface.own_loaders import (
+    LoaderHook,
+    has_own_iteration,
+    loader_of_job,
+    sampler_of_present_rank,
+)
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.package import (
     Fabric,
@@ -28,7 +33,6 @@ from elaswave.integrations.lightning.package import (
 from elaswave.integrations.lightning.trainer import device_of, seed_of_lightning
 from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction
 from elaswave.job import Job
-from elaswave.script.data.own_iteration import has_own_iteration
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 FABRIC_SCHEDULER = Patch(

@@ -9,7 +9,13 @@ from torch.utils.data import DataLoader
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import world
-from elaswave.integrations.interface.own_loaders import LoaderHook, has_stream, loader_of_job, sampler_of_present_rank
+from elaswave.integrations.interface.own_loaders import (
+    LoaderHook,
+    has_own_iteration,
+    has_stream,
+    loader_of_job,
+    sampler_of_present_rank,
+)
 from elaswave.integrations.lightning.package import (
     MisconfigurationException,
     RunningStage,
@@ -20,7 +26,6 @@ from elaswave.integrations.lightning.package import (
 )
 from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.script.data.order import length_of
-from elaswave.script.data.own_iteration import has_own_iteration
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 SEVERAL_LOADERS = (

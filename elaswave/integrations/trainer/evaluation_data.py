@@ -16,9 +16,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.interface.own_loaders import unread_copy
+from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
-from elaswave.script.data.own_iteration import has_own_iteration
 
 NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")

@@ -98,7 +98,7 @@ class Preparation:
         self._config = accelerator.dataloader_config
         self._group_size = group_size
         self.is_for_rank = False
-        self._is_for_evaluation = False
+        self.is_for_evaluation = False
 
     @classmethod
     def of(cls, accelerator: Any, group_size: int) -> "Preparation":
@@ -120,14 +120,14 @@ class Preparation:
             yield
             return
         has_ranks = bool(launched.unedited_script) and self._group_size == 1 and world.size > 1
-        with replaced(self, _is_for_evaluation=has_ranks and not is_training), world.alone():
+        with replaced(self, is_for_evaluation=has_ranks and not is_training), world.alone():
             yield
 
     def __call__(self, loader: Any, *args: Any, **more: Any) -> Any:
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
         own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
-        if self._is_for_evaluation and not (has_stream(loader) or self._config.dispatch_batches):
+        if self.is_for_evaluation and not (has_stream(loader) or self._config.dispatch_batches):
             with world.alone(False), data_parallel.keeping_order(loader):
                 own = _as(EvaluationLoader, self._prepare(loader, *args, **more))
         divided = self._with_batches_of_ranks(loader)
