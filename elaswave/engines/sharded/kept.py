@@ -23,6 +23,7 @@ from elaswave.links.group import Group
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.gradients import Gradients
+from elaswave.script.loop.repetitions import RETAINED_MAX
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, Piece, form_of, whole_piece
 from elaswave.state.numerics.sums import Sums
@@ -31,14 +32,9 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
 INJECTED = (
     ". Or a loss injects its own gradient, which context and expert parallelism can't weigh: add it to the loss that "
     "backward() begins with"
-)
-RESCALED = (
-    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
-    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
 )
 
 
@@ -341,12 +337,12 @@ class ShardedGradients(Gradients):
     def are_retained(self) -> bool:
         """Whether the sums keep the batches' gradients, so that they can add them again with other scales.
 
-        They do only for the ranks of a script's own loop, and within a limit, as these gradients are unsharded.
+        They do only while a framework's script has all ranks, and within a limit, as these gradients are unsharded.
         """
         loop = self._engine.loop
-        if not loop.ranks.sharded.are_complete:
+        if not (loop.ranks.sharded.are_complete or loop.ranks.repetitions.are_avoided):
             return False
-        num_rounds = loop.request.batches_per_step * loop.assignment.partners // loop.ranks.sharded.size
+        num_rounds = loop.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
         return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
 
     def sum_again(self) -> bool:
@@ -357,8 +353,6 @@ class ShardedGradients(Gradients):
         engine = self._engine
         loop = engine.loop
         if not self.are_retained:
-            if loop.ranks.sharded.are_complete:
-                loop.hints.tell_any_script("rescaled", RESCALED.format(step=loop.member.step + 1))
             return False
         cast(MixedSums, self._sums).sum_again(len(loop.assignment.all_batches))
         if engine.has_lost_member:

@@ -198,6 +198,10 @@ class FrameworkRanks:
         self._offer = Offer([before, after] if before else [after], before_batches, in_batches, note)
         return None if self.must_settle else row_for(note, len(self._members))
 
+    def have_batches_changed_variables(self) -> bool:
+        """Return whether the batches of the pass that this worker has reported have changed the script's variables."""
+        return self._offer is not None and bool(self._offer.in_batches)
+
     def learn(self, rows: Sequence[Any]) -> None:
         """Receive the neighbours' changes, if every worker has reported a row. Collective; raises PeerLost."""
         if self._offer is not None and None not in rows:

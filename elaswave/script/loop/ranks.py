@@ -21,6 +21,7 @@ from elaswave.links.spans import Spans
 from elaswave.script.loop.framework_ranks import FrameworkRanks
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import RankSnapshots
+from elaswave.script.loop.repetitions import Repetitions
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step_copies import StepCopies
@@ -72,6 +73,7 @@ class Ranks:
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop)
         self.framework = FrameworkRanks(loop)
+        self.repetitions = Repetitions(loop)
         self.steering = Steering(loop)
         self.step_copies = StepCopies(loop)
         self.size = 0

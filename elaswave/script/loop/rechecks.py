@@ -131,11 +131,12 @@ class Rechecks:
     def _may_repeat_batches(self) -> bool:
         """Whether batches may be computed again for a check.
 
-        While a script's own loop has all ranks, they may only on request; and never if its batches call collectives.
+        While a framework's script has all ranks, they may only on request. They never may if the batches of the
+        script's own loop call collectives.
         """
         loop = self._loop
         ranks = loop.ranks
-        if loop.collectives.size and loop.script.visible_every:
+        if ranks.repetitions.are_avoided or (loop.collectives.size and loop.script.visible_every):
             return False
         return not ranks.are_own or (
             self.referee.is_asked_for and loop.member.has_committed_step and not ranks.obstacle

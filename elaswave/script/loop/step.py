@@ -24,6 +24,7 @@ from elaswave.script.loop.buffers import FirstBatch
 from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
 from elaswave.script.loop.rank_snapshots import Meeting
+from elaswave.script.loop.repetitions import RESCALED, RETAINED_MAX, RetainedGradients
 from elaswave.script.loop.shared_batches import (
     BatchTotals,
     NoCommunication,
@@ -81,6 +82,7 @@ class Step(SharedBatches):
         self.has_finite_gradients = True
         self._has_handed_out = False
         self._rank_gradients = RankGradients(())
+        self._retained: RetainedGradients | None = None
         self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
@@ -248,7 +250,16 @@ class Step(SharedBatches):
         loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
         self._sparse = SparseGradients(sums.parameters)
         self._rank_gradients = RankGradients(sums.parameters)
+        self._retained = RetainedGradients(sums) if self._may_retain(sums) else None
         return sums
+
+    def _may_retain(self, sums: Sums) -> bool:
+        """Return whether to keep the gradients of each batch until the scales fit; sharded sums keep their own."""
+        loop = self._loop
+        if not (loop.ranks.repetitions.are_avoided and loop.engine.computes_alone and loop.member.is_exact):
+            return False
+        num_rounds = math.ceil(len(self.batches) / len(loop.workers.ids))
+        return num_rounds * sum(parameter.numel() for parameter in sums.parameters) <= RETAINED_MAX
 
     def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
         """Yield batches and reduce their results, until every batch is in the sums once or the step is abandoned."""
@@ -282,6 +293,8 @@ class Step(SharedBatches):
             loop.assignment.redistribute({})
         loop.ranks.is_pass_void = False
         self._rank_gradients = RankGradients(sums.parameters)
+        self._retained = None
+        loop.ranks.repetitions.ask_for_proof()
         if loop.collectives.has_guessed:
             loop.script.undo_pass(loop.collectives.row_size)
         loop.script.repeat_pass()
@@ -364,7 +377,9 @@ class Step(SharedBatches):
             of_rank.weight = weight
         else:
             self._rank_gradients = RankGradients(sums.parameters)
-        sums.accumulate(weight, is_last=is_last, may_overwrite=not ranks.are_real)
+        if self._retained:
+            self._retained.add(weight)
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not (ranks.are_real or self._retained))
 
     def _accumulate_again(self, sums: Sums) -> None:
         """Sum this rank's kept gradients again with other scales, without running the script's batches again."""
@@ -518,6 +533,7 @@ class Step(SharedBatches):
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
         self._rank_gradients = RankGradients(sums.parameters)  # frees their memory
+        self._retained = None
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self.batches))
         is_audited = loop.rechecks.audits_sums(rechecks)
@@ -652,7 +668,11 @@ class Step(SharedBatches):
                 sums.rescale(largest)
             if loop.ranks.are_real and not is_stale:
                 self._accumulate_again(sums)
+            elif self._retained and loop.ranks.repetitions.are_avoided and not is_stale:
+                self._retained.sum_again(len(self.batches))
             elif not loop.gradients.sum_again():
+                if loop.ranks.sharded.are_complete or (loop.ranks.repetitions.are_avoided and not is_stale):
+                    loop.hints.tell_any_script("rescaled", RESCALED.format(step=self.number))
                 self._begin_anew(sums)
         return True
 
@@ -712,6 +732,9 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if loop.ranks.framework.is_on:
         side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
+        side_reports.append(
+            SideReport(loop.ranks.framework.have_batches_changed_variables, loop.ranks.repetitions.learn)
+        )
     if loop.ranks.size > 1:
         side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
     if stream := loop.batches.stream:

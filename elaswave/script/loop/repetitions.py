@@ -1,0 +1,80 @@
+"""Spares an unedited script of the Trainer or Lightning the repeated batches that torchrun doesn't have."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.launch.worker.exit_report import this_worker
+from elaswave.state.numerics.sums import Sums
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
+RESCALED = (
+    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
+)
+
+
+class Repetitions:
+    """Decides whether a framework's step computes each batch only once. All workers find the same."""
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._proving_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
+
+    @property
+    def are_avoided(self) -> bool:
+        """Whether each rank has a worker, none of these is new, and the user has not asked for rechecks.
+
+        A sharded job on devices keeps its checks: it runs ahead of its snapshots only if its kernels repeat their bits.
+        """
+        loop = self._loop
+        if not loop.engine.computes_alone and loop.member.device != CPU:
+            return False
+        if not (this_worker.is_unedited and loop.ranks.framework.is_on):
+            return False
+        referee = loop.rechecks.referee
+        is_checked = (referee.is_asked_for and referee.share > 0) or referee.docket.newcomers_in(loop.member.step + 1)
+        return len(loop.workers.ids) == loop.corrections.workers and not is_checked
+
+    @property
+    def defers_proof(self) -> bool:
+        """Whether the determinism check waits until a batch has to be repeated or taken over."""
+        return self.are_avoided and self._proving_ids != self._loop.workers.ids
+
+    def ask_for_proof(self) -> None:
+        """Stop deferring the determinism check. All workers call this."""
+        self._proving_ids = self._loop.workers.ids
+
+    def learn(self, have_changed_variables: Sequence[bool]) -> None:
+        """Stop deferring the determinism check if some worker's batches change variables, which the next may read.
+
+        Survivors can't take over such batches, and the script can fall back only in its first steps.
+        """
+        self._proving_ids = self._loop.workers.ids if any(have_changed_variables) else ()
+
+
+class RetainedGradients:
+    """The gradients of this worker's batches, kept so that other scales need no further computation."""
+
+    def __init__(self, sums: Sums) -> None:
+        self._sums = sums
+        self._batches = list[tuple[float, list[torch.Tensor | None]]]()
+
+    def add(self, weight: float) -> None:
+        """Hold on to the present gradients, which enter the sums with this weight."""
+        self._batches.append((weight, [parameter.grad for parameter in self._sums.parameters]))
+
+    def sum_again(self, num_batches: int) -> None:
+        """Begin the sums of a step with so many batches anew, and add the kept gradients."""
+        sums = self._sums
+        sums.begin(num_batches)
+        for number, (weight, gradients) in enumerate(self._batches, 1):
+            sums.prepare_batch()
+            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            sums.accumulate(weight, is_last=number == len(self._batches), may_overwrite=False)
