@@ -216,7 +216,7 @@ TRAINER_INTERNALS = Patch(
     ),
     since={"transformers.trainer:Trainer._initial_global_step": (5, 19)},
     rewrites={"transformers.trainer:Trainer._run_epoch": ("2db5a393", "ef84d4a0", "2b4db8e2", "6005d09f", "e964a5f3")},
-    reason="The elastic `Trainer` has its own loop over the steps of an epoch, and hands its counters to new workers.",
+    reason="The job hands steps and batches to the Trainer's loop, and its counters to new workers.",
     tested="transformers",
     switch="`ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
 )

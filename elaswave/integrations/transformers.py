@@ -9,7 +9,6 @@ callbacks, evaluation and checkpoint, and the job offers it again.
 """
 
 import copy
-import math
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -18,7 +17,6 @@ from typing import Any
 
 import torch
 import transformers
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.integrations import TensorBoardCallback
 from transformers.trainer import SCHEDULER_NAME
 from transformers.trainer_callback import ExportableState
@@ -48,6 +46,7 @@ from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.trainer.step_size import keep_step_size
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned, without_gather_of_loss
+from elaswave.integrations.trainer.stock_loop import StockStep, stock_function_of
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.integrations.trl.evaluation import generation_of
@@ -332,6 +331,7 @@ class Elastic(_AnyTrainer):
             held=(self, self.model, *self.callback_handler.callbacks),
             replays_batches=False,
             runs_ahead=type(self.__computation) is TrainerSteps,  # rollouts are made for several steps
+            ranks_in_round=self.__computation.ranks,
         )
         position = self.__scales.position
         if self.args.ignore_data_skip and self.state.global_step:
@@ -372,71 +372,37 @@ class Elastic(_AnyTrainer):
     # -- steps -------------------------------------------------------------------------------------------------
 
     def _run_epoch(
-        self,
-        *,
-        model: Any,
-        epoch: int,
-        steps_in_epoch: int,
-        trial: Any,
-        ignore_keys_for_eval: Any,
-        start_time: float,
-        **_: Any,
+        self, *, model: Any, epoch: int, trial: Any, ignore_keys_for_eval: Any, start_time: float, **more: Any
     ) -> None:
-        """Run the rest of an epoch. The next step begins only when everything that follows the last one is done."""
-
-        def log_save_evaluate() -> None:
-            norm, rate = self.__progress.last_update
-            self._maybe_log_save_evaluate(
-                self._tr_loss, norm, model, trial, epoch, ignore_keys_for_eval, start_time, learning_rate=rate
-            )
-
-        def end_epoch() -> None:
-            self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
-            log_save_evaluate()
-
+        """Give the Trainer's loop the job's steps until an epoch ends. Each begins when all of the last one is done."""
+        run_epoch = stock_function_of(super()._run_epoch)
+        more |= {"trial": trial, "ignore_keys_for_eval": ignore_keys_for_eval, "start_time": start_time}
         while (step := self.__next_step or next(self.__steps, None)) is not None:
             self.__next_step = None
             epoch = step.epoch  # a replay may have skipped epochs
+            stock_step = StockStep(
+                self,
+                self.__job,
+                step,
+                self.__computation,
+                self.__progress,
+                update_role=self.__update_role,
+                after_step=partial(self.__replace_lost_checkpoint, model, step, trial),
+            )
             with suppress(StepAbandoned):
-                self.__train_step(model, step, steps_in_epoch)
-                log_save_evaluate()
-                self.__replace_lost_checkpoint(model, step, trial)
-                if step.ends_epoch or self.control.should_training_stop:
-                    end_epoch()
+                if stock_step.run(run_epoch, model=model, **more):
                     self.__load_best_in_step()
-                elif self.control.should_epoch_stop:
-                    reason = "an epoch can't be left before its end"
-                    remedy = "set should_training_stop, or a smaller max_steps"
-                    raise NotElastic("control.should_epoch_stop", True, reason, remedy)
             if self.__is_offered_again(step):
                 assert self.__next_step is not None
                 self.__begin_again(self.__next_step, trial, ignore_keys_for_eval)
             elif self.__precedes_epoch(step) or self.control.should_training_stop:
                 return
-        end_epoch()
-
-    def __train_step(self, model: Any, step: Step, steps_in_epoch: int) -> None:
-        """Run one step with its callbacks: compute this worker's batches, update the weights, and count the step.
-
-        Raises StepAbandoned if a worker of a sharded model fails meanwhile.
-        """
-        self.__progress.resume()
-        leave_if_abandoned(self.__job)
-        self.__update_role()
-        self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
-        self.__add_loss(self.__computation.compute(model, step))
-        self.__update_role()
-        for _ in range(self.__computation.substeps_in(step) - 1):  # here every worker has equally many
-            self.control = self.callback_handler.on_substep_end(self.args, self.state, self.control)
-        self.__update_weights(model)
-        leave_if_abandoned(self.__job)
-        self.state.global_step += 1
-        self.state.epoch = step.epoch + math.ceil(step.batches.stop / self.__data.data_ranks) / steps_in_epoch
-        role.claim_main_task(do_all_wait=False)  # callbacks may write
-        self.__update_role()
-        self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
-        role.pass_barrier()
-        leave_if_abandoned(self.__job)
+        # The job has ended its steps within an epoch.
+        self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
+        norm, rate = self.__progress.last_update
+        self._maybe_log_save_evaluate(
+            self._tr_loss, norm, model, trial, epoch, ignore_keys_for_eval, start_time, learning_rate=rate
+        )
 
     def __is_offered_again(self, step: Step) -> bool:
         """Return whether a failure has undone this step, so that the job offers it again.
@@ -491,28 +457,6 @@ class Elastic(_AnyTrainer):
         """Add up the operations since the last call. Every worker has counted those of all ranks."""
         with world.alone():
             super().store_flos()
-
-    def __add_loss(self, loss: float) -> None:
-        """Add a step's loss to the Trainer's sum; as there, a filtered NaN or infinity counts as the mean so far."""
-        if self.args.logging_nan_inf_filter and not math.isfinite(loss):
-            loss = float(self._tr_loss) / (1 + self.state.global_step - self._globalstep_last_logged)
-        self._tr_loss += loss
-
-    def __update_weights(self, model: Any) -> None:
-        """Clip the gradients, step the optimizer and scheduler, and keep the norm and learning rate for the log.
-
-        A failed main worker's successor has only replayed the step, and may get the true norm during the callbacks.
-        """
-        norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
-        self.__progress.last_update = self._get_grad_norm(model, grad_norm=norm), None
-        self.control = self.callback_handler.on_pre_optimizer_step(self.args, self.state, self.control)
-        self.optimizer.step()
-        self.control = self.callback_handler.on_optimizer_step(self.args, self.state, self.control)
-        self.__progress.last_update = self.__progress.last_update[0], self._get_learning_rate()
-        by_metric = isinstance(self.lr_scheduler, ReduceLROnPlateau) or type(self.lr_scheduler).__name__ == "GreedyLR"
-        if not self.accelerator.optimizer_step_was_skipped and not by_metric:
-            self.lr_scheduler.step()
-        model.zero_grad()
 
     # -- evaluation --------------------------------------------------------------------------------------------
 

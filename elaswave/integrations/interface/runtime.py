@@ -15,6 +15,7 @@ from elaswave.errors import ElasWaveError, PeerLost
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
+from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.checkpoints import marks_for_shapes
 from elaswave.script.loop.corrections import BY_RANK_KEY, Corrections
@@ -23,6 +24,7 @@ from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.older_runs import planned_steps
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, go_on, position_for_framework
+from elaswave.script.loop.round_hooks import END_OF_ROUND, RoundHooks
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
@@ -74,6 +76,7 @@ class Runtime:
         steps_by_closure: bool = False,
         replays_batches: bool = True,
         runs_ahead: bool = False,
+        ranks_in_round: int = 0,
     ) -> None:
         """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
 
@@ -86,10 +89,12 @@ class Runtime:
             steps_by_closure: whether the optimizer's step computes the batches, through a closure.
             replays_batches: whether a replayed step needs its batches.
             runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
+            ranks_in_round: the number of ranks with different batches, if steps may `pause_between_rounds`.
         """
         loop = self._loop
         loop.corrections = corrections
         loop.after_handover = after_handover
+        loop.assignment.ranks_in_round = ranks_in_round
         loop.may_run_ahead &= runs_ahead
         loop.script.note_held([*filter(class_of_script, held)])
         loop.inspector.follow_framework(structure)
@@ -163,6 +168,20 @@ class Runtime:
     def batches_of(self, step: Step) -> Iterator[Any]:
         """Iterate over this worker's batches as `iter(step)` does; a worker without any gets one without effect."""
         return batches_of(self._loop, step)
+
+    def pause_between_rounds(self, step: Step) -> None:
+        """Let a step yield a pause wherever each rank would be between two of its batches; see `is_pause`.
+
+        The framework calls its hooks there. All workers get equally many pauses, whichever batches they compute.
+        """
+        step._round_hooks = RoundHooks(self._loop, step)
+
+    def is_pause(self, batch: Any) -> bool:
+        return batch is END_OF_ROUND
+
+    def reseed(self, step: Step) -> None:
+        """Seed the generators as at the start of a step, after work in which the workers have drawn differently."""
+        self._loop.seed_generators(step.number, BEFORE_BATCHES)
 
     def count_first(self, step: Step, count_of: Callable[[Any], Any]) -> Mapping[int, Any]:
         """Let all workers learn a count for each batch of a step, such as its tokens, before they compute any.

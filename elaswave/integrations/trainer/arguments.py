@@ -5,6 +5,7 @@ from typing import Any
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.integrations.trainer.stock_loop import OTHER_LOOP
 from elaswave.launch.unedited.assigned_methods import move_assigned_methods
 from elaswave.launch.worker.arrival import has_one_node
 
@@ -62,5 +63,4 @@ def check_assigned_methods() -> None:
     They then run within the elastic methods, if these call their base. Raises NotElastic if `_run_epoch` was assigned.
     """
     if "_run_epoch" in move_assigned_methods():
-        reason = "would replace the elastic loop"
-        raise NotElastic("Trainer._run_epoch", "assigned", reason, "change training_step, or use a callback")
+        raise NotElastic("Trainer._run_epoch", "assigned", *OTHER_LOOP)

@@ -54,13 +54,19 @@ class SampledSteps(TrainerSteps):
         self._by_rank = list[RankSamples]()
         self._own_rank = 0
 
-    def _count_step(self, step: Step) -> None:
+    def sample(self, step: Step) -> None:
         """Sample the batches of all ranks together with the other workers; a replay leaves that out."""
         self._by_rank = []
         runtime = self._runtime
-        if runtime.is_catching_up:
-            return
-        sampling = _Sampling(self._trainer, runtime.load_ahead(step), len(step.batches), self._workers)
+        if self._counts_tokens_ahead:
+            self._counts = runtime.count_first(step, lambda batch: [None, self._tokens_ahead(batch)])
+        if not runtime.is_catching_up:
+            self._sample_together(step)
+        runtime.reseed(step)
+
+    def _sample_together(self, step: Step) -> None:
+        runtime = self._runtime
+        sampling = _Sampling(self._trainer, runtime.load_ahead(step), len(step.batches), self.ranks)
         with runtime.unrecorded(), without_generation():
             rounds = Rounds(self._job)
             results = rounds.compute_next(sampling)
@@ -75,7 +81,7 @@ class SampledSteps(TrainerSteps):
         if not self._by_rank:
             yield self._as_sampled(inputs)
             return
-        turn, rank = divmod(self._runtime.batch_in_step, self._workers)
+        turn, rank = divmod(self._runtime.batch_in_step, self.ranks)
         edits, items, attributes = self._by_rank[rank]
         items, attributes = copy_to_device([items, attributes], self._trainer.args.device)
         with replaced(self._trainer, **({} if rank == self._own_rank else attributes)):

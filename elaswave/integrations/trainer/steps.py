@@ -2,7 +2,7 @@
 
 import copy
 import math
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -49,6 +49,16 @@ def without_gather_of_loss() -> AbstractContextManager[None]:
     return replaced(transformers.trainer, nested_gather=lambda loss, *_: loss)
 
 
+def has_substep_hook(trainer: Any) -> bool:
+    """Return whether any callback has an `on_substep_end` other than the empty default."""
+    hooks = (getattr(callback.on_substep_end, "__func__", None) for callback in trainer.callback_handler.callbacks)
+    return any(hook is not transformers.TrainerCallback.on_substep_end for hook in hooks)
+
+
+def counts_tokens(args: Any) -> bool:
+    return args.include_num_input_tokens_seen != "no"
+
+
 class TrainerSteps:
     """Computes the steps of one training. A batch of the job is a batch of the Trainer's loader.
 
@@ -56,6 +66,7 @@ class TrainerSteps:
         workers: the number of workers that the job has started with.
 
     Attributes:
+        ranks: the number of ranks that get different batches.
         micro_steps: how often `training_step` is called for a batch.
     """
 
@@ -63,13 +74,14 @@ class TrainerSteps:
         offer_module(trainer.model)  # for `compute_loss`, and as `model_wrapped`
         self._trainer = trainer
         self._job = job
-        self._counts: Mapping[int, Any] = {}  # the items of each batch of the step
+        self._counts: Mapping[int, Any] = {}  # the items and the tokens of each batch of the step
+        self._tokens_before = 0  # that the Trainer had seen before the step
         config = trainer.accelerator.parallelism_config
         self._tensor_size, self._context_size = (config.tp_size, config.cp_size) if config else (1, 1)
         self._group_size = self._tensor_size * self._context_size
-        self._workers = workers // self._group_size  # that get different batches
+        self.ranks = workers // self._group_size
         self.micro_steps = 1
-        self.batches_per_step = trainer.args.gradient_accumulation_steps * self._workers
+        self.batches_per_step = trainer.args.gradient_accumulation_steps * self.ranks
 
     @property
     def _runtime(self) -> Runtime:
@@ -94,38 +106,75 @@ class TrainerSteps:
     def save(self, checkpoint: Path) -> None:
         """Add what later steps need to a checkpoint that is about to be written."""
 
-    def compute(self, model: Any, step: Step) -> float:
-        """Compute this worker's batches of a step; returns the loss of the whole step."""
+    def sample(self, step: Step) -> None:
+        """Arrange for the workers to exchange the counts of each batch, which the Trainer adds up over its ranks."""
+        self._counts = self._runtime.count_first(
+            step, lambda batch: [self._count_items(batch), self._tokens_ahead(batch)]
+        )
+
+    def compute(self, model: Any, step: Step) -> Iterator[None]:
+        """Compute this worker's batches of a step, and give the Trainer the gradients and counts of all workers.
+
+        This yields where `on_substep_end` is due before further batches.
+        """
         trainer = self._trainer
-        trainer.accelerator.gradient_state._set_sync_gradients(True)
-        tokens_seen = trainer.state.num_input_tokens_seen
-        self._compute_batches(model, step)
+        self._tokens_before = trainer.state.num_input_tokens_seen
+        yield from self._compute_batches(model, step)
         if not step.whole:
             raise StepAbandoned
         # The Trainer adds up those of all ranks, although tensor-parallel ones have the same.
-        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens")) * self._tensor_size
+        trainer.state.num_input_tokens_seen = self._tokens_before + int(step.total("_tokens")) * self._tensor_size
         trainer.current_flos += step.total("_flos") * self._tensor_size
-        return self._end_step(step)
+        self._add_loss(self._end_step(step))
 
-    def _compute_batches(self, model: Any, step: Step) -> None:
+    def _compute_batches(self, model: Any, step: Step) -> Iterable[None]:
         """Run the Trainer's `training_step` for each of this worker's batches, and log its counts with the step."""
         trainer = self._trainer
-        self._count_step(step)
+        runtime = self._runtime
         self._metrics = StepMetrics(trainer, step)
         rounds = self._rounds_of(step)
         trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
+        if rounds > 1 and has_substep_hook(trainer):
+            runtime.pause_between_rounds(step)
         for inputs in step:
+            self._show_tokens()
+            if runtime.is_pause(inputs):
+                yield
+                continue
             world.begin_batch()
             if self._context_size > 1:  # it is cut in place, and may be computed again
                 inputs = copy.deepcopy(inputs)
             with self._sampled(inputs) as (batch, items), self._without_futile_backward():
                 self._train_on(model, step, batch, items, loss_factor=rounds)
             is_first_piece = world.rank % self._group_size == 0
-            self._metrics.end_batch(is_of_rank_0=self._runtime.batch_in_step % self._workers == 0 and is_first_piece)
+            self._metrics.end_batch(is_of_rank_0=runtime.batch_in_step % self.ranks == 0 and is_first_piece)
 
-    def _count_step(self, step: Step) -> None:
-        """Let the workers exchange the number of items in each batch, which the Trainer's own sampling adds up."""
-        self._counts = self._runtime.count_first(step, self._count_items)
+    def _add_loss(self, loss: float) -> None:
+        """Add a step's loss to the Trainer's sum; as there, a filtered NaN or infinity counts as the mean so far."""
+        trainer = self._trainer
+        if trainer.args.logging_nan_inf_filter and not math.isfinite(loss):
+            loss = float(trainer._tr_loss) / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
+        trainer._tr_loss += loss
+
+    @property
+    def _counts_tokens_ahead(self) -> bool:
+        """Whether a batch sees the tokens of the earlier rounds of its step."""
+        return counts_tokens(self._trainer.args) and self.batches_per_step > self.ranks
+
+    def _tokens_ahead(self, inputs: Any) -> int:
+        """Return the tokens that the Trainer will count for a batch, if later batches of the step see them."""
+        if not self._counts_tokens_ahead:
+            return 0
+        state = self._trainer.state
+        with world.alone(), replaced(state, num_input_tokens_seen=0):
+            self._trainer._track_num_input_tokens(inputs)
+            return state.num_input_tokens_seen
+
+    def _show_tokens(self) -> None:
+        """Set the Trainer's count of tokens to what all ranks have seen before the present round."""
+        first = self._runtime.batch_in_step // self.ranks * self.ranks if self._counts_tokens_ahead else 0
+        earlier = sum(self._counts[number][1] for number in range(first) if number in self._counts)  # a replay has none
+        self._trainer.state.num_input_tokens_seen = self._tokens_before + earlier * self._tensor_size
 
     @contextmanager
     def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:
@@ -163,7 +212,7 @@ class TrainerSteps:
 
         It may be a fraction: an epoch's last step may lack a part of a round, as no sample is repeated.
         """
-        return len(step.batches) / self._workers
+        return len(step.batches) / self.ranks
 
     def _count_items(self, inputs: Any) -> float | None:
         """Return the number of items in a batch, mostly labelled tokens; None if the Trainer doesn't count them."""
@@ -187,9 +236,11 @@ class TrainerSteps:
         if own_items is None:
             return None
         args = self._trainer.args
-        counts = self._counts or {number: own_items}  # a replay has none
+        counts = {other: items for other, (items, _) in self._counts.items()} or {
+            number: own_items
+        }  # a replay has none
         if not args.average_tokens_across_devices:
-            counts = {other: count for other, count in counts.items() if (other - number) % self._workers == 0}
+            counts = {other: count for other, count in counts.items() if (other - number) % self.ranks == 0}
         divisor = 1 if args.average_tokens_across_devices else self._group_size
         return torch.full((), _total_of(counts) / divisor, device=args.device)
 
@@ -199,12 +250,17 @@ class TrainerSteps:
         `items` is the `num_items_in_batch` for `training_step`. `loss_factor` scales only the logged loss.
         """
         trainer = self._trainer
-        trainer.state.num_input_tokens_seen = 0
-        loss = sum(trainer.training_step(model, inputs, items) for _ in range(self.micro_steps))
+        tokens_before = trainer.state.num_input_tokens_seen
+        first = self._runtime.batch_in_step // self.ranks * self.micro_steps
+        loss = 0
+        for substep in range(first, first + self.micro_steps):
+            trainer.accelerator.gradient_state._set_sync_gradients(substep + 1 == self.substeps_in(step))
+            loss = loss + trainer.training_step(model, inputs, items)
+        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss * loss_factor)
         with world.alone():  # only now, as context parallelism has cut the batch in place
             trainer._track_num_input_tokens(inputs)
-        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss * loss_factor)
-        step.log(_tokens=trainer.state.num_input_tokens_seen)
+        step.log(_tokens=trainer.state.num_input_tokens_seen - tokens_before)
+        trainer.state.num_input_tokens_seen = tokens_before
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:
         """Pass a single batch through `get_batch_samples`, and return the batch and its number of items."""

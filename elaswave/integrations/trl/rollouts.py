@@ -6,7 +6,7 @@ then, and most of a step's time goes into them.
 """
 
 import copy
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -166,10 +166,14 @@ class Rollouts(TrainerSteps):
         """Return whether a batch of this step generates new completions, and doesn't reuse earlier ones."""
         return any(self.schedule.generation_use(number).is_first for number in step.batches)
 
-    def _compute_batches(self, model: Any, step: Step) -> None:
+    def sample(self, step: Step) -> None:
+        """Do nothing, as each batch is sampled and weighted by itself."""
+
+    def _compute_batches(self, model: Any, step: Step) -> Iterable[None]:
         """Generate and train for each of this worker's batches, and collect TRL's metrics of each with the step.
 
-        The servers first get the present weights, if the step generates.
+        The servers first get the present weights, if the step generates. No hook comes between the batches, as each
+        may span several substeps.
         """
         trainer = self._trainer
         if self._servers is not None and self._generates_in(step):
@@ -189,6 +193,7 @@ class Rollouts(TrainerSteps):
                 completions, tokens = self._compute_rollout(model, step, inputs)
                 metrics = take_metrics(metric_lists(trainer))
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
+        return ()
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""

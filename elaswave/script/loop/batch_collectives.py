@@ -37,12 +37,14 @@ class OpenBatch:
         is_own: the other ranks need this batch's values. Otherwise it repeats a batch, as for a check.
         has_begun: the script has come to the batch's work.
         is_cut_short: the script has left out the batch's backward pass.
+        is_between_rounds: only the hooks before the batch run, once on every worker.
     """
 
     number: int
     is_own: bool
     has_begun: bool = False
     is_cut_short: bool = False
+    is_between_rounds: bool = False
     attempts: dict[Place, Attempt] = field(default_factory=dict)
 
 
@@ -98,6 +100,15 @@ class BatchCollectives:
             self._reports[number] = Report(
                 [call for attempt in of_work for call in attempt.calls], not batch.is_cut_short
             )
+
+    @contextmanager
+    def between_rounds(self, number: int) -> Iterator[None]:
+        """Answer the collectives of the hooks that all workers call before the round of this batch."""
+        self._batch = OpenBatch(number, is_own=False, is_between_rounds=True)
+        try:
+            yield
+        finally:
+            self._batch = None
 
     def begin_work(self) -> None:
         """Record that the script has come to what it does for each batch.
@@ -238,6 +249,8 @@ class BatchCollectives:
         has_all = len(loop.workers.ids) == size * assignment.partners and not loop.ranks.is_pass_void
         if not has_all or self._failed_at == loop.workers.agreements:
             return False
+        if batch.is_between_rounds:
+            return True
         num_batches = len(assignment.all_batches)
         if num_batches % size and not assignment.num_fillers:
             return batch.has_begun and batch.number // size < num_batches // size

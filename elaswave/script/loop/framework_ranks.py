@@ -92,6 +92,9 @@ class FrameworkRanks:
         self._committed_step = -1
         self._before_batches: Capture | None = None
         self._after_first_batch: Capture | None = None
+        self._before_hooks: Capture | None = None  # the first ones since that batch
+        self.paths_of_hooks = set[str]()  # that only the hooks between the present pass's batches change
+        self._has_called_hooks = False  # in the present pass
         self._after_batches: Capture | None = None
         self._offer: Offer | None = None
         self._calls_collectives = False  # outside of batches, in the midst of an epoch
@@ -135,6 +138,9 @@ class FrameworkRanks:
         is_watched = self._counts_batches and (self._own.committed.paths or self._committed_step < 0)
         self._before_batches = self._capture() if is_watched else None
         self._after_first_batch = None
+        self._before_hooks = None
+        self._has_called_hooks = False
+        self.paths_of_hooks = set()
         self._offer = None
 
     def before_batch(self) -> None:
@@ -148,6 +154,12 @@ class FrameworkRanks:
         if is_further and self._counts_batches and (self._failed or self.must_settle):
             self._after_first_batch = self._capture()
 
+    def before_hooks(self) -> None:
+        """End the search for counts before the hooks between two batches, as every worker calls these alike."""
+        self._has_called_hooks = True
+        if self._after_first_batch is not None and self._before_hooks is None:
+            self._before_hooks = self._capture()
+
     @property
     def is_batch_counted_already(self) -> bool:
         """Whether the current batch repeats one that this worker has already counted.
@@ -160,8 +172,11 @@ class FrameworkRanks:
     def has_counted_in_pass(self) -> bool:
         """Return whether the batches of an interrupted pass have changed the script's variables.
 
-        A sharded engine then abandons the step, as these changes may come from invalid values.
+        A sharded engine then abandons the step, as these changes may come from invalid values. Hooks between the
+        batches count as a change, as a new worker would call them alone.
         """
+        if self._has_called_hooks:
+            return True
         if not self._counts_batches:
             return False
         present = self._capture()
@@ -199,8 +214,9 @@ class FrameworkRanks:
         return None if self.must_settle else row_for(note, len(self._members))
 
     def have_batches_changed_variables(self) -> bool:
-        """Return whether the batches of the pass that this worker has reported have changed the script's variables."""
-        return self._offer is not None and bool(self._offer.in_batches)
+        """Return whether the batches of the reported pass have changed variables, apart from the hooks between them."""
+        changed = {*self._offer.in_batches} if self._offer else set[str]()
+        return bool(changed.difference(within(changed, self.paths_of_hooks)))
 
     def learn(self, rows: Sequence[Any]) -> None:
         """Receive the neighbours' changes, if every worker has reported a row. Collective; raises PeerLost."""
@@ -221,7 +237,8 @@ class FrameworkRanks:
         *before, after = offer.captures
         if (first := self._after_first_batch) is not None:
             committed = self._own.committed
-            add_outermost(self._of_all_ranks, new_changes(after, committed, new_changes(first, committed, {})))
+            later = self._before_hooks or after
+            add_outermost(self._of_all_ranks, new_changes(later, committed, new_changes(first, committed, {})))
         parts = [parts_of(note) for note in offer.notes or ()]
 
         for capture in before:

@@ -54,7 +54,12 @@ class Hints:
 
     def tell_any_script(self, topic: str, text: str) -> None:
         """Warn once of a topic, also if a framework runs the script's loop."""
-        if topic not in self._told_topics and self._status.is_main:
+        if self._status.is_main:
+            self.tell_here(topic, text)
+
+    def tell_here(self, topic: str, text: str) -> None:
+        """Warn once of a topic on this worker, as the main one may not come across it."""
+        if topic not in self._told_topics:
             self._told_topics.add(topic)
             worker_log.warning(text)
 

@@ -25,6 +25,7 @@ from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.repetitions import RESCALED, RETAINED_MAX, RetainedGradients
+from elaswave.script.loop.round_hooks import RoundHooks
 from elaswave.script.loop.shared_batches import (
     BatchTotals,
     NoCommunication,
@@ -83,6 +84,7 @@ class Step(SharedBatches):
         self._has_handed_out = False
         self._rank_gradients = RankGradients(())
         self._retained: RetainedGradients | None = None
+        self._round_hooks: RoundHooks | None = None
         self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
         self._proved_batch = 0
         self._once_samples = dict[str, Any]()
@@ -270,6 +272,7 @@ class Step(SharedBatches):
                 self._exchange_counts()
                 yield from self._compute_batches_of_others()
                 yield from self._compute_own_batches(sums)
+                yield from self._round_hooks.remaining() if self._round_hooks else ()
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
                     self._begin_anew(sums)
@@ -329,6 +332,7 @@ class Step(SharedBatches):
             if loop.ranks.is_pass_void:
                 return
             number = loop.assignment.current
+            yield from self._round_hooks.before(number, is_last=is_last) if self._round_hooks else ()
             loop.ranks.framework.before_batch()
             sums.prepare_batch()
             batch = self._load(number)
@@ -368,6 +372,8 @@ class Step(SharedBatches):
         ranks = self._loop.ranks
         of_rank = self._rank_gradients
         of_rank.put_back()
+        if self._round_hooks:
+            self._round_hooks.add_gradients()
         if ranks.size and number + ranks.size < len(self.batches):
             of_rank.set_aside()
             return
@@ -505,6 +511,7 @@ class Step(SharedBatches):
             loop.once.computing(self.number, self.passes, number, batch),
             loop.opening(number),
             loop.collectives.computing(number, is_own=loop.assignment.is_own),
+            self._round_hooks.computing(number) if self._round_hooks else nullcontext(),
             watcher or nullcontext(),
         ):
             yield batch

@@ -222,6 +222,7 @@ class ReplayedSteps:
             yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
         else:
             shortcuts.give_zero_gradients(loop.kept.parameters())
+        yield from step._round_hooks.replayed() if step._round_hooks else ()
         loop.ranks.catch_up.pass_meeting(Meeting.REDUCTION)
         results = replay.take(ReplayKind.PASS)
         step._take_journal_results(results)

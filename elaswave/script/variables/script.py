@@ -190,6 +190,10 @@ class Script:
         """Take a snapshot of the variables before a pass over a step's batches, for `undo_pass`."""
         self._before_pass = self._snapshot()
 
+    def snapshot_before_hooks(self) -> Undo | None:
+        """Return a snapshot of the variables before the hooks between two batches; None if their state is off."""
+        return self._snapshot()
+
     def undo_pass(self, row_size: int) -> None:
         """Undo a pass whose batches have got wrong values, so that the script sees those of the next pass instead.
 

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from operator import is_not
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -30,6 +30,7 @@ from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER
 from elaswave.state import rng
 from elaswave.state.mapped_tensors import have_same_bytes
 
+ABSENT = object()  # the value of an attribute or entry that doesn't exist
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
@@ -69,6 +70,45 @@ def _is_stateful(kind: type) -> bool:
     if issubclass(kind, Iterable) or any(objects.is_of_product(module_of(base)) for base in kind.__mro__):
         return False
     return all(any(name in vars(base) for base in kind.__mro__) for name in ("state_dict", "load_state_dict"))
+
+
+class Part(NamedTuple):
+    """A place that holds a value: an attribute, an entry of a dict, or with no `name` the content of its holder."""
+
+    path: str
+    holder: Any
+    name: str | objects.Key | None = None
+
+    def read(self) -> Any:
+        """Return the value, or `ABSENT`. A content is copied."""
+        _, holder, name = self
+        if isinstance(name, objects.Key):
+            return dict.get(holder, name.key, ABSENT)
+        if name is not None:
+            return objects.attributes_of(holder).get(name, ABSENT)
+        return _copy_of(holder) if isinstance(holder, ARRAYS) else objects.entries_of(holder)
+
+    def holds(self, value: Any) -> bool:
+        """Return whether this has the value that `read` has once returned."""
+        if self.name is not None:
+            return self.read() is value
+        return _are_equal(self.holder, value) if isinstance(self.holder, ARRAYS) else not _differ(value, self.read())
+
+    def write(self, value: Any) -> None:
+        """Set a value that `read` has returned. A variable of a running function can't be removed, and stays."""
+        _, holder, name = self
+        if self.holds(value):
+            return
+        if isinstance(holder, ARRAYS):
+            (holder.data if isinstance(holder, torch.Tensor) else holder)[...] = value
+        elif name is None:
+            objects.set_entries(holder, value)
+        elif value is not ABSENT:
+            objects.set_part(holder, name, value)
+        elif isinstance(name, objects.Key):
+            del holder[name.key]
+        elif not isinstance(holder, types.FrameType):
+            objects.remove_attribute(holder, name)
 
 
 class Undo:
@@ -182,7 +222,7 @@ class Undo:
             return
         if array.nbytes <= self._bytes_left:
             self._bytes_left -= array.nbytes
-            self._copies.append((reached, array.detach().clone() if isinstance(array, torch.Tensor) else array.copy()))
+            self._copies.append((reached, _copy_of(array)))
         elif isinstance(array, torch.Tensor) and not array.is_inference():
             self._versions.append((reached, array._version))
 
@@ -207,6 +247,14 @@ class Undo:
                 (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before
                 changed.append(path)
         return [*map(objects.readable, changed)]
+
+    def changed_parts(self) -> Iterator[tuple[Part, Any]]:
+        """Yield the parts that have changed since the snapshot, each with its earlier value; no generators."""
+        for reached in self._candidates():
+            yield from _changed_parts(reached)
+        for (path, thing, *_), before in self._copies:
+            if isinstance(thing, ARRAYS) and thing.shape == before.shape and not _are_equal(thing, before):
+                yield Part(objects.readable(path), thing), before
 
     def other_values(self) -> list[str]:
         """Return the paths of numbers, tensors and containers that have changed; an equal new tensor doesn't count."""
@@ -268,6 +316,26 @@ def _is_entered(reached: Reached) -> bool:
 def _holds_iterator(reached: Reached) -> bool:
     entries = reached.entries.values() if isinstance(reached.entries, dict) else reached.entries or ()
     return any(map(is_iterator_type, {*map(type, entries), *map(type, reached.attributes.values())}))
+
+
+def _copy_of(array: Any) -> Any:
+    return array.detach().clone() if isinstance(array, torch.Tensor) else array.copy()
+
+
+def _changed_parts(before: Reached) -> Iterator[tuple[Part, Any]]:
+    """Yield the parts of an object that have changed since it was reached, each with its earlier value."""
+    path, thing, entries, attributes = before
+    now = Reached(path, thing, objects.entries_of(thing), objects.attributes_of(thing))
+    has_other_entries = entries is not None and _differ(entries, now.entries)
+    if isinstance(entries, list):
+        before, now = before._replace(entries=None), now._replace(entries=None)
+        if has_other_entries:
+            yield Part(objects.readable(path), thing), entries
+    if has_other_entries or _differ(attributes, now.attributes):
+        earlier, later = ({name: value for _, name, value in reached.parts()} for reached in (before, now))
+        for name, own_path in {name: own_path for own_path, name, _ in (*before.parts(), *now.parts())}.items():
+            if earlier.get(name, ABSENT) is not later.get(name, ABSENT):
+                yield Part(objects.readable(own_path), thing, name), earlier.get(name, ABSENT)
 
 
 def _are_equal(now: Any, before: Any) -> bool:

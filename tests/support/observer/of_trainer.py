@@ -8,7 +8,7 @@ from support.observer.calls import visit
 from support.observer.watch import Scene, note, watched
 
 watch.start()
-STEP = 4  # in the steps before it, ElasWave computes a batch twice
+STEP = 4
 
 
 def owners():

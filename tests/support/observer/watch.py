@@ -74,7 +74,8 @@ def note(hook, values=None, *, batch=None, has_state=True, is_loading=False):
         record = {"hook": hook, "samples": samples_in([batch, values]), "is_loading": is_loading}
         record["progress"] = None if is_loading else reader.attempt(Scene.progress)
         record["values"] = {name: reader.plain(value) for name, value in (values or {}).items()}
-        recorder.counts[hook] += 1
+        if not recorder.plan:  # only the stock run needs it, and batches that count are checked for carried state
+            recorder.counts[hook] += 1
         title = f"{hook} {record['progress']} {record['samples']}"
         if has_state and (title in recorder.with_state if recorder.plan else recorder.counts[hook] in CALLS_WITH_STATE):
             scene = Scene.roots(), Scene.model(), "the training" in hook or "train_epoch_end" in hook

@@ -1,10 +1,6 @@
-"""Every training argument and every method of the Trainer has been looked at: none is ignored by accident."""
+"""Every training argument has been looked at: none is ignored by accident."""
 
-import ast
 import dataclasses
-import inspect
-import re
-import textwrap
 from pathlib import Path
 
 import pytest
@@ -17,7 +13,7 @@ transformers = Lazy("transformers")
 arguments = Lazy("elaswave.integrations.trainer.arguments")
 
 READ_BY_ADAPTER = (
-    *("per_device_train_batch_size", "gradient_accumulation_steps", "average_tokens_across_devices", "max_grad_norm"),
+    *("per_device_train_batch_size", "gradient_accumulation_steps", "average_tokens_across_devices"),
     *("seed", "data_seed", "dataloader_drop_last", "ignore_data_skip", "logging_nan_inf_filter", "eval_on_start"),
     *("output_dir", "save_strategy", "save_on_each_node", "save_only_model", "load_best_model_at_end"),
     *("accelerator_config", "parallelism_config", "fsdp", "fsdp_config", "deepspeed"),
@@ -27,6 +23,7 @@ READ_BY_ADAPTER = (
 READ_BY_TRAINER = (
     *("num_train_epochs", "max_steps", "learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps"),
     *("optim_args", "optim_target_modules", "weight_decay", "adam_beta1", "adam_beta2", "adam_epsilon"),
+    "max_grad_norm",
     *("label_smoothing_factor", "neftune_noise_alpha", "label_names", "remove_unused_columns", "length_column_name"),
     *("use_cpu", "bf16", "fp16", "bf16_full_eval", "fp16_full_eval", "tf32", "full_determinism", "use_cache"),
     *("activation_checkpointing", "activation_checkpointing_kwargs", "gradient_checkpointing"),
@@ -52,14 +49,6 @@ WITHOUT_EFFECT = (
 """These tune DDP, let batches overtake each other, or repeat the log."""
 
 
-NOT_CALLED = {
-    "get_resumed_dataloader": "the job skips the batches before a checkpoint, without loading them",
-    "_load_rng_state": "generators are seeded by step and batch",
-    "_defer_fsdp_gradient_reduction": "the sharded engine reduces the gradients",
-}
-"""Methods that only the replaced loop over an epoch calls, and why overriding them has no effect."""
-
-
 def adapter_source():
     folder = Path(elaswave.__file__).parent / "integrations"
     return "".join(path.read_text() for path in (folder / "transformers.py", *folder.glob("trainer/*.py")))
@@ -68,16 +57,6 @@ def adapter_source():
 def test_every_argument_is_accounted_for():
     fields = {field.name for field in dataclasses.fields(transformers.TrainingArguments) if field.init}
     assert not fields - {*arguments.REFUSED, *READ_BY_ADAPTER, *READ_BY_TRAINER, *WITHOUT_EFFECT}
-
-
-def test_the_adapter_uses_all_that_the_replaced_loop_uses():
-    loop = ast.parse(textwrap.dedent(inspect.getsource(transformers.Trainer._run_epoch)))
-    attributes = [node for node in ast.walk(loop) if isinstance(node, ast.Attribute)]
-    read = {node.attr for node in attributes if ast.unparse(node.value) == "self.args"}
-    of_trainer = {node.attr for node in attributes if ast.unparse(node.value) == "self"}
-    methods = {name for name in of_trainer if inspect.isfunction(getattr(transformers.Trainer, name, None))}
-    assert "training_step" in methods
-    assert not (read | methods) - {*re.findall(r"\.(\w+)", adapter_source()), *NOT_CALLED}
 
 
 @pytest.mark.parametrize(

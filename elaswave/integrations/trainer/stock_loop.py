@@ -1,0 +1,202 @@
+"""Runs the job's steps in the Trainer's own loop.
+
+That loop calls all hooks, clips, and steps the optimizer. It always has a rank's number of substeps, so the hooks run
+equally often on all workers. Where it calls `training_step`, a worker computes what the job gives it: its own batch,
+and in a smaller job some of the missing ranks'. The loop is entered for each step, as the job may repeat or skip steps.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import torch
+import transformers.trainer
+from accelerate.data_loader import DataLoaderStateMixin
+
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface.launched import role
+from elaswave.integrations.trainer.progress import Progress
+from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
+from elaswave.job import Job
+from elaswave.script.loop.step import Step
+
+STOPS = ("should_training_stop", "should_epoch_stop")
+OTHER_LOOP = "would replace the elastic loop", "change training_step, or use a callback"
+LEAVES_EPOCH = "an epoch can't be left before its end", "set should_training_stop, or a smaller max_steps"
+
+
+class _EpochGoesOn(Exception):
+    """Leaves the Trainer's loop behind a step, before it would end the epoch."""
+
+
+class _View:
+    """An object as the Trainer's loop sees it, with some attributes of its own. Other code has the object itself."""
+
+    def __init__(self, viewed: Any, **own: Any) -> None:
+        vars(self).update(own, viewed=viewed)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.viewed, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in vars(self):
+            vars(self)[name] = value
+        else:
+            setattr(self.viewed, name, value)
+
+
+def stock_function_of(run_epoch: Any) -> Callable[..., None]:
+    """Return the function behind the `_run_epoch` that the elastic class inherits; raise NotElastic for another's."""
+    function = run_epoch.__func__
+    if function.__globals__ is not vars(transformers.trainer):
+        raise NotElastic("Trainer._run_epoch", function.__qualname__, *OTHER_LOOP)
+    return function
+
+
+class StockStep:
+    """One step in the Trainer's loop.
+
+    Args:
+        update_role: tells the callbacks whether this is the main worker.
+        after_step: called when the step has been logged, evaluated and saved.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        job: Job,
+        step: Step,
+        computation: TrainerSteps,
+        progress: Progress,
+        *,
+        update_role: Callable[[], None],
+        after_step: Callable[[], None],
+    ) -> None:
+        self._trainer = trainer
+        self._job = job
+        self._step = step
+        self._computation = computation
+        self._progress = progress
+        self._update_role = update_role
+        self._after_step = after_step
+        self._rounds: Iterator[None] = iter(())
+        self._deferred_stops = dict[str, bool]()
+        self._epoch_after = 0.0
+
+    def run(self, run_epoch: Callable[..., None], *, model: Any, steps_in_epoch: int, **arguments: Any) -> bool:
+        """Run the step in `run_epoch`, the Trainer's function, and return whether that has ended the epoch, too.
+
+        Raises StepAbandoned if a worker of a sharded model fails meanwhile.
+        """
+        step = self._step
+        self._progress.resume()
+        leave_if_abandoned(self._job)
+        self._update_role()
+        self._rounds = self._computation.compute(model, step)
+        self._epoch_after = step.epoch + math.ceil(step.batches.stop / self._computation.ranks) / steps_in_epoch
+        arguments |= {
+            "epoch": step.epoch,
+            "train_dataloader": (),
+            "steps_in_epoch": self._computation.substeps_in(step),
+            "num_update_steps_per_epoch": 1,
+            "resume_from_checkpoint": None,  # the job skips the batches, and seeds each
+        }
+        with suppress(_EpochGoesOn):
+            run_epoch(self._view_of_trainer(), model=model, **arguments)
+            return True
+        return False
+
+    def _view_of_trainer(self) -> _View:
+        handler = _View(
+            self._trainer.callback_handler,
+            on_substep_end=self._end_substep,
+            on_step_end=self._end_step,
+            on_epoch_end=self._end_epoch,
+        )
+        return _View(
+            self._trainer,
+            callback_handler=handler,
+            get_batch_samples=self._sample,
+            training_step=self._compute_round,
+            _get_grad_norm=self._note_norm,
+            _get_learning_rate=self._note_rate,
+            _maybe_log_save_evaluate=self._log_save_evaluate,
+            # These are counted with each batch and summed with the gradients, so that none is lost with a rank.
+            _tr_loss=torch.zeros((), device="cpu"),
+            current_flos=0,
+            floating_point_ops=lambda _: 0,
+            _track_num_input_tokens=lambda _: None,
+        )
+
+    # -- the substeps ------------------------------------------------------------------------------------------
+
+    def _sample(self, *_: Any) -> tuple[list[None], None]:
+        """Return a placeholder for each substep, as a failure may yet change which batches this worker computes."""
+        self._computation.sample(self._step)
+        if isinstance(loader := self._trainer.callback_handler.train_dataloader, DataLoaderStateMixin):
+            _show_position(loader, self._step)
+        return [None] * self._computation.substeps_in(self._step), None
+
+    def _compute_round(self, *_: Any) -> torch.Tensor:
+        """Compute batches until hooks are due, or the gradients of the step are summed."""
+        vars(self._trainer.control).update(self._deferred_stops)
+        gradient_state = self._trainer.accelerator.gradient_state
+        is_last = gradient_state.sync_gradients
+        next(self._rounds, None)
+        gradient_state._set_sync_gradients(is_last)
+        self._update_role()
+        return torch.zeros((), device="cpu")
+
+    def _end_substep(self, *arguments: Any) -> Any:
+        """Call `on_substep_end`. A stop waits for the step's end, as the other workers need this one's batches."""
+        control = self._trainer.callback_handler.on_substep_end(*arguments)
+        self._deferred_stops = {name: True for name in STOPS if getattr(control, name)}
+        vars(control).update(dict.fromkeys(STOPS, False))
+        return control
+
+    # -- behind the update -------------------------------------------------------------------------------------
+
+    def _note_norm(self, *args: Any, **more: Any) -> Any:
+        norm = self._trainer._get_grad_norm(*args, **more)
+        self._progress.last_update = norm, None
+        return norm
+
+    def _note_rate(self) -> Any:
+        rate = self._trainer._get_learning_rate()
+        self._progress.last_update = self._progress.last_update[0], rate
+        return rate
+
+    def _end_step(self, *arguments: Any) -> Any:
+        """Call `on_step_end` as a task of the main worker, as callbacks may write there."""
+        leave_if_abandoned(self._job)
+        self._trainer.state.epoch = self._epoch_after
+        role.claim_main_task(do_all_wait=False)
+        self._update_role()
+        control = self._trainer.callback_handler.on_step_end(*arguments)
+        role.pass_barrier()
+        leave_if_abandoned(self._job)
+        return control
+
+    def _log_save_evaluate(self, _loss: Any, _norm: Any, *rest: Any, **more: Any) -> None:
+        """Pass the job's values on. A successor of the main worker has only replayed the step, and got them since."""
+        trainer = self._trainer
+        norm, more["learning_rate"] = self._progress.last_update
+        trainer._maybe_log_save_evaluate(trainer._tr_loss, norm, *rest, **more)
+
+    def _end_epoch(self, *arguments: Any) -> Any:
+        """Call `on_epoch_end` if the epoch or the training ends with this step; otherwise leave the loop."""
+        self._after_step()
+        control = self._trainer.control
+        if self._step.ends_epoch or control.should_training_stop:
+            return self._trainer.callback_handler.on_epoch_end(*arguments)
+        if control.should_epoch_stop:
+            raise NotElastic("control.should_epoch_stop", True, *LEAVES_EPOCH)
+        raise _EpochGoesOn
+
+
+def _show_position(loader: Any, step: Step) -> None:
+    """Set what a prepared loader tells Accelerate while it is iterated; the job reads the batches in its place."""
+    loader.end_of_dataloader = step.ends_epoch
+    if loader.gradient_state.active_dataloader is not loader:
+        loader.gradient_state._add_dataloader(loader)

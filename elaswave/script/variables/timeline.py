@@ -1,0 +1,60 @@
+"""Records what hooks change in the script's variables, so that a late batch sees the values of its own round."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from elaswave.script.variables.undo import Part, Undo
+
+
+@dataclass(slots=True)
+class _Track:
+    """A variable, with its value in each round so far."""
+
+    part: Part
+    values: list[Any]
+
+
+class Timeline:
+    """The values in each round of a step of the variables that only the hooks between two rounds change.
+
+    Attributes:
+        unrecorded: the paths of the variables that a hook has changed, and that can't be set to an earlier round.
+    """
+
+    def __init__(self) -> None:
+        self.round = 0
+        self.unrecorded = set[str]()
+        self._tracks = dict[tuple[int, Any], _Track]()
+
+    @property
+    def paths(self) -> set[str]:
+        return {track.part.path for track in self._tracks.values()}
+
+    def add_round(self, before_hooks: Undo | None) -> None:
+        """Record what the hooks have changed since their snapshot, and begin the next round."""
+        self.round += 1
+        if before_hooks is None:
+            return
+        self.unrecorded.update(before_hooks.too_large())
+        for part, before in before_hooks.changed_parts():
+            if part.path not in self.unrecorded:
+                self._tracks.setdefault((id(part.holder), part.name), _Track(part, [before] * self.round))
+        for track in self._tracks.values():
+            track.values.append(track.part.read())
+
+    def show(self, number: int) -> None:
+        """Give the variables their values of a round."""
+        for track in self._tracks.values():
+            track.part.write(track.values[number])
+
+    @contextmanager
+    def in_round(self, number: int) -> Iterator[None]:
+        """Show a batch the values of its round. A variable that the batch changes, too, keeps that change."""
+        self.show(number)
+        yield
+        for key, track in [*self._tracks.items()]:
+            if not track.part.holds(track.values[number]):
+                self.unrecorded.add(self._tracks.pop(key).part.path)
+        self.show(self.round)

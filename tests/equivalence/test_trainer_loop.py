@@ -1,0 +1,87 @@
+"""The Trainer runs its own loop: hooks come as under torchrun, and a batch sees the same on whichever worker."""
+
+import json
+from collections import Counter
+from contextlib import closing
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+from test_generated_scripts import is_close, results_in
+from test_rank_group import ELASTIC
+
+SCRIPT = str(ROOT / "tests/support/stock_loop_script.py")
+CASES = "plain,substeps,gathers"
+
+
+def run(folder, workers=2, cases=CASES, kills=None, **variables):
+    variables |= {"CASES": cases, "KILLS": json.dumps(kills or {})}
+    with closing(TrainJob(folder)) as job:
+        if folder.name == "stock":
+            agent = job.stock_torchrun(workers, [SCRIPT], variables)
+        else:
+            launch = {"launcher": warm.TORCHRUN_FRAMEWORKS, "environment": ELASTIC | variables}
+            agent = job.torchrun(workers, command=[SCRIPT], **launch)
+        status = job.ended(agent, 240)
+        output = job.output(agent)
+    assert status == 0, output
+    assert output.count("died: SIGKILL") == len(kills or ()), output
+    assert "sees their changes" not in output, output
+    results = results_in(output, output)
+    assert [*results] == cases.split(","), output
+    return results
+
+
+def hooks_in(folder, case):
+    """Return the hooks of each process, with the counters that they have seen."""
+    return [[*map(json.loads, path.read_text().splitlines())] for path in folder.glob(f"hooks of {case} in *")]
+
+
+@pytest.fixture(scope="module")
+def healthy(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("healthy")
+    return folder, run(folder)
+
+
+def test_hooks_run_as_often_in_the_same_order_and_with_the_same_counters_as_under_torchrun(healthy, tmp_path):
+    folder, results = healthy
+    for case, stock in run(tmp_path / "stock").items():
+        assert is_close(results[case], stock), case
+        assert len(hooks_in(folder, case)) == 2
+        assert hooks_in(folder, case) == hooks_in(tmp_path / "stock", case), case
+
+
+@pytest.mark.parametrize(
+    "kills",
+    [
+        {"substeps": [1, "compute_loss"]},
+        pytest.param({"plain": [0, "compute_loss"], "gathers": [1, "compute_loss"]}, marks=pytest.mark.slow),
+        pytest.param({"substeps": [0, "on_substep_end"], "gathers": [1, "on_substep_end"]}, marks=pytest.mark.slow),
+    ],
+)
+def test_kills_change_no_bit(healthy, kills, tmp_path):
+    assert run(tmp_path, cases=",".join(kills), kills=kills) == {case: healthy[1][case] for case in kills}
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_another_number_of_workers_changes_no_bit(healthy, workers, tmp_path):
+    assert run(tmp_path, workers, ELASWAVE_WORKERS="2") == healthy[1]
+
+
+@pytest.mark.parametrize(("ranks", "most"), [(4, 6), pytest.param(8, 10, marks=pytest.mark.slow)])
+def test_a_job_that_lacks_a_rank_shares_out_its_single_batches(ranks, most, tmp_path):
+    run(tmp_path, ranks - 1, "substeps", ELASWAVE_WORKERS=str(ranks), ACCUMULATION=str(ranks))
+    in_step_5 = [Counter(hook for hook, step, *_ in hooks if step == 4) for hooks in hooks_in(tmp_path, "substeps")]
+    batches = [counts["compute_loss"] for counts in in_step_5]
+    assert (sum(batches), max(batches)) == (ranks * ranks, most)
+    assert {counts["on_substep_end"] for counts in in_step_5} == {ranks - 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["plain", "substeps"])
+def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, case, tmp_path):
+    sharded = run(tmp_path / "healthy", cases=case, SHARDED="1")
+    assert is_close(sharded[case], healthy[1][case])
+    assert hooks_in(tmp_path / "healthy", case) == hooks_in(healthy[0], case)
+    assert run(tmp_path / "killed", cases=case, kills={case: [1, "compute_loss"]}, SHARDED="1") == sharded
+    assert run(tmp_path / "larger", 3, case, SHARDED="1", ELASWAVE_WORKERS="2") == sharded
