@@ -1,6 +1,7 @@
-"""An unedited Trainer whose loss depends on all that its loop changes between two batches. It trains once for each case.
+"""An unedited Trainer whose loss depends on all that its loop changes between two batches.
 
-KILLS has, for some cases, the rank that kills itself in step 3, and the hook. Each process notes its hooks in a file.
+It trains once for each of the CASES. KILLS has, for some, the rank that kills itself in step 3, and the hook.
+Each process notes its hooks in a file.
 """
 
 import json

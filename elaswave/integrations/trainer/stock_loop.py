@@ -7,7 +7,7 @@ and in a smaller job some of the missing ranks'. The loop is entered for each st
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -133,9 +133,8 @@ class StockStep:
 
     def _sample(self, *_: Any) -> tuple[list[None], None]:
         """Return a placeholder for each substep, as a failure may yet change which batches this worker computes."""
-        self._computation.sample(self._step)
-        if isinstance(loader := self._trainer.callback_handler.train_dataloader, DataLoaderStateMixin):
-            _show_position(loader, self._step)
+        with _as_if_iterated(self._trainer.callback_handler.train_dataloader, self._step):
+            self._computation.sample(self._step)
         return [None] * self._computation.substeps_in(self._step), None
 
     def _compute_round(self, *_: Any) -> torch.Tensor:
@@ -195,8 +194,12 @@ class StockStep:
         raise _EpochGoesOn
 
 
-def _show_position(loader: Any, step: Step) -> None:
-    """Set what a prepared loader tells Accelerate while it is iterated; the job reads the batches in its place."""
-    loader.end_of_dataloader = step.ends_epoch
-    if loader.gradient_state.active_dataloader is not loader:
+@contextmanager
+def _as_if_iterated(loader: Any, step: Step) -> Iterator[None]:
+    """Set what a prepared loader tells Accelerate when it yields a step's batches; the job reads them in its place."""
+    is_prepared = isinstance(loader, DataLoaderStateMixin)
+    if is_prepared and loader.gradient_state.active_dataloader is not loader:
         loader.gradient_state._add_dataloader(loader)
+    yield
+    if is_prepared:
+        loader.end_of_dataloader = step.ends_epoch

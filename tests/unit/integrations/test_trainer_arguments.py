@@ -1,12 +1,10 @@
 """Every training argument has been looked at: none is ignored by accident."""
 
 import dataclasses
-from pathlib import Path
 
 import pytest
 from support.lazy import Lazy
 
-import elaswave
 from elaswave.errors import ConfigError
 
 transformers = Lazy("transformers")
@@ -47,11 +45,6 @@ WITHOUT_EFFECT = (
     *("ddp_timeout", "local_rank", "dataloader_in_order", "log_on_each_node"),
 )
 """These tune DDP, let batches overtake each other, or repeat the log."""
-
-
-def adapter_source():
-    folder = Path(elaswave.__file__).parent / "integrations"
-    return "".join(path.read_text() for path in (folder / "transformers.py", *folder.glob("trainer/*.py")))
 
 
 def test_every_argument_is_accounted_for():
