@@ -106,8 +106,10 @@ class RoundLoader:
         try:
             with closing(data) as rounds:
                 for present in rounds:
-                    self.batch_of, self.remainder, self.end_of_dataloader = present
-                    yield present.batch_of(self._shown_rank)
+                    self.remainder = present.remainder
+                    shown = present.batch_of(self._shown_rank)
+                    self.batch_of, _, self.end_of_dataloader = present
+                    yield shown
         finally:
             state._remove_dataloader(self)
             if self._is_prepared:

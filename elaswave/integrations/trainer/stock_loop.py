@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import transformers.trainer
 from accelerate.data_loader import DataLoaderStateMixin
+from accelerate.state import GradientState
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role
@@ -197,9 +198,12 @@ class StockStep:
 @contextmanager
 def _as_if_iterated(loader: Any, step: Step) -> Iterator[None]:
     """Set what a prepared loader tells Accelerate when it yields a step's batches; the job reads them in its place."""
-    is_prepared = isinstance(loader, DataLoaderStateMixin)
-    if is_prepared and loader.gradient_state.active_dataloader is not loader:
-        loader.gradient_state._add_dataloader(loader)
+    if not isinstance(loader, DataLoaderStateMixin):
+        yield
+        return
+    gradient_state = GradientState()
+    if gradient_state.active_dataloader is not loader:
+        gradient_state._add_dataloader(loader)
+    loader.end_of_dataloader = False
     yield
-    if is_prepared:
-        loader.end_of_dataloader = step.ends_epoch
+    loader.end_of_dataloader = step.ends_epoch

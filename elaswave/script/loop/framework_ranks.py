@@ -214,9 +214,10 @@ class FrameworkRanks:
         return None if self.must_settle else row_for(note, len(self._members))
 
     def have_batches_changed_variables(self) -> bool:
-        """Return whether the batches of the reported pass have changed variables, apart from the hooks between them."""
+        """Return whether the batches of the reported pass have changed variables that a later batch may read."""
         changed = {*self._offer.in_batches} if self._offer else set[str]()
-        return bool(changed.difference(within(changed, self.paths_of_hooks)))
+        passing = {*self.paths_of_hooks, *self._loop.script.inner_functions()} if changed else set[str]()
+        return bool(changed.difference(within(changed, passing)))
 
     def learn(self, rows: Sequence[Any]) -> None:
         """Receive the neighbours' changes, if every worker has reported a row. Collective; raises PeerLost."""

@@ -24,6 +24,7 @@ from elaswave.script.variables.objects import (
     frames_above,
     is_of_script,
     roots_of_script,
+    running_frames,
 )
 from elaswave.script.variables.own_values import OwnValues
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
@@ -60,6 +61,7 @@ class Script:
         self._kept = kept
         self._recorder = recorder
         self.loader: Any = None
+        self._outer_roots = set[str]()
         self._held_by_framework = dict[str, Any]()
         self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
         self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
@@ -83,7 +85,13 @@ class Script:
     def begin(self, loader: Any) -> None:
         """Note the loader of a loop that begins; the first loop also takes the baseline of the script's values."""
         self.loader = loader
-        self.changes.begin(self._roots(), self._kept_ids())
+        roots = self._roots()
+        self._outer_roots = {*roots}
+        self.changes.begin(roots, self._kept_ids())
+
+    def inner_functions(self) -> set[str]:
+        """Return the paths of the running functions that were called within the loop, such as a framework's hooks."""
+        return {name for name, _ in running_frames()} - self._outer_roots
 
     def note_held(self, things: Sequence[Any]) -> None:
         """Count objects that a framework holds, such as callbacks, as variables, even if no variable leads to them."""
