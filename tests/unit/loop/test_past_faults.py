@@ -12,6 +12,7 @@ TOLD_AS_FAULT = {
     "its own `get_batch_samples`": "own get_batch_samples",
     "between accumulated batches": "between accumulated batches",
     "a save hook": "save hooks",
+    "`on_substep_end` changes": "on_substep_end",
     "ignores the result": "reductions in place",
     "a term of its loss": "with gradients",
     "in a collator": "collator",
