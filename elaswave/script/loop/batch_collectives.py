@@ -224,7 +224,9 @@ class BatchCollectives:
         Nothing is recorded, so a batch that is computed again needn't make this call.
         """
         batch = self._batch
-        return batch is not None and self._can_exchange(batch, size) and self._exchange("barrier", None) is not None
+        if batch is None or batch.number in self._reports:  # only this worker may have a determinism check
+            return False
+        return self._can_exchange(batch, size) and self._exchange("barrier", None) is not None
 
     @property
     def is_in_filler(self) -> bool:

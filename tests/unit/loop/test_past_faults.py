@@ -11,6 +11,8 @@ TOLD_AS_FAULT = {
     "divides its data by rank": "divides by rank",
     "its own `get_batch_samples`": "own get_batch_samples",
     "between accumulated batches": "between accumulated batches",
+    "split_between_processes": "split_between_processes",
+    "evaluation loader": "evaluation loader",
     "a save hook": "save hooks",
     "`on_substep_end` changes": "on_substep_end",
     "ignores the result": "reductions in place",
