@@ -126,6 +126,8 @@ class Barriers:
         loop = world.loop
         if loop is None or world.place is not Place.BATCH or world.imitated is not None or main_tasks.is_alone:
             return False
+        if loop.ranks.are_several:  # their barriers are recorded, for a replacement
+            return False
         return loop.status.is_computing and not loop.is_catching_up and model_parallel.meet_in_batch(loop, world.size)
 
     def wait_for_workers(self, patience_s: float = 0.0) -> None:
