@@ -8,16 +8,27 @@ from support.torchrun_job import ROOT, TrainJob
 from test_rank_group import ELASTIC
 
 SCRIPT = str(ROOT / "tests/support/divided_work_script.py")
-FURTHER = [("trainer", "0"), ("trainer-fsdp", "1"), ("accelerate-fsdp", "0")]
+FURTHER = [
+    ("trainer", "0", "part"),
+    ("trainer", "0", "turn"),
+    ("trainer", "1", "loop"),
+    ("trainer-fsdp", "1", "part"),
+    ("trainer-fsdp", "0", "loop"),
+    ("accelerate-fsdp", "0", "part"),
+    ("accelerate-fsdp", "0", "turn"),
+]
 DIVIDED = "[2, [0, 1, 2, 3]]"
 UNDIVIDED = "[4, [0, 1, 2, 3]]"
 
 
 @pytest.mark.parametrize(
-    ("kind", "victim"), [("trainer", "1"), *(pytest.param(*case, marks=pytest.mark.slow) for case in FURTHER)]
+    ("kind", "victim", "place"),
+    [("trainer", "1", "part"), *(pytest.param(*case, marks=pytest.mark.slow) for case in FURTHER)],
 )
-def test_every_part_is_done_once_unless_a_line_tells_of_its_failed_rank(kind, victim, job: TrainJob):
-    agent = job.torchrun(2, command=[SCRIPT, kind, victim], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC)
+def test_every_part_is_done_once_unless_a_line_tells_of_its_failed_rank(kind, victim, place, job: TrainJob):
+    agent = job.torchrun(
+        2, command=[SCRIPT, kind, victim, place], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC
+    )
     assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
     output = job.output(agent)
     assert output.count("died") == 1, output
@@ -30,4 +41,6 @@ def test_every_part_is_done_once_unless_a_line_tells_of_its_failed_rank(kind, vi
     if kind.startswith("trainer"):
         loops = dict(re.findall(r"LOOP (\w+) = (.*?);", output))
         assert {loops[step] for step in ("before", "1", "2", "10", "after")} == {"2 of 2, True"}, output
+        if place == "loop" and "its part of the loop over an evaluation loader" in output:
+            del loops["3"]
         assert {*loops.values()} <= {"2 of 2, True", "4 of 4, True"}, output

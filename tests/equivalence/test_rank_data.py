@@ -16,6 +16,27 @@ CASES = {
     "lightning": "own class,sampler,subclass,stream",
     "fabric": "stream,sampler,subclass",
 }
+SINGLE = """
+import torch, transformers
+
+class Counting(torch.utils.data.DataLoader):
+    def __iter__(self):
+        return ({"x": batch + number} for number, batch in enumerate(super().__iter__()))
+
+class Sum(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": -super().forward(x).sum()}
+
+class Trainer(transformers.Trainer):
+    def get_train_dataloader(self):
+        return Counting(torch.zeros(4, 1))
+
+model = Sum(1, 1)
+torch.nn.init.zeros_(model.weight)
+plain = {"optim": "sgd", "learning_rate": 1, "lr_scheduler_type": "constant", "max_grad_norm": 0}
+Trainer(model, transformers.TrainingArguments("out", use_cpu=True, num_train_epochs=2, **plain)).train()
+print("weight", model.weight.item())
+"""
 
 
 def run(folder, framework, cases=None, kills=None, **variables):
@@ -77,3 +98,11 @@ def test_a_sharded_model_trains_the_same_through_a_kill(framework, case, tmp_pat
 def test_a_checkpoint_has_its_model_although_the_main_worker_has_died_in_the_scripts_save_model(tmp_path):
     run(tmp_path, "trainer", "sampling", {"saving": 0})
     assert len([*tmp_path.glob("sampling/checkpoint-*/model.safetensors")]) == 2
+
+
+@pytest.mark.slow
+def test_a_single_worker_calls_a_loaders_own_iteration(job: TrainJob):
+    (job.folder / "single.py").write_text(SINGLE)
+    agent = job.torchrun(1, command=["single.py"], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC)
+    assert job.ended(agent, 240) == 0, job.output(agent)
+    assert "weight 12.0" in job.output(agent)

@@ -1,6 +1,6 @@
 """An unedited script that divides work among its ranks in hooks, and prints what all have done.
 
-The arguments are the framework, and the rank that is killed in its part after step 3.
+The arguments are the framework, the rank that is killed after step 3, and where: in its `part`, `turn` or `loop`.
 """
 
 import json
@@ -14,10 +14,16 @@ import transformers
 from accelerate.utils import gather_object
 from torch.utils.data import DataLoader
 
-kind, victim = sys.argv[1:]
+kind, victim, deadly_place = sys.argv[1:]
 DIED = Path("died")
 torch.manual_seed(0)
 rows = [{"x": x} for x in torch.randn(32, 4)]
+
+
+def die_once(place, step):
+    if (place, step, os.environ["RANK"]) == (deadly_place, 3, victim) and not DIED.exists():
+        DIED.touch()
+        os.kill(os.getpid(), 9)
 
 
 def divide(accelerator, step):
@@ -26,11 +32,9 @@ def divide(accelerator, step):
 
         await_members(sys.modules["elaswave.integrations.interface.launched"].role.job, 2)
     with accelerator.main_process_first(), accelerator.local_main_process_first():
-        pass
+        die_once("turn", step)
     with accelerator.split_between_processes([0, 1, 2, 3]) as part:
-        if step == 3 and os.environ["RANK"] == victim and not DIED.exists():
-            DIED.touch()
-            os.kill(os.getpid(), 9)
+        die_once("part", step)
         done = gather_object(part)
     if accelerator.is_main_process:
         os.write(1, f"RESULT {step} = {json.dumps([len(part), done])};\n".encode())
@@ -42,6 +46,7 @@ def evaluate(trainer, step):
         next(iter(loader))
     parts = []
     for batch in loader:
+        die_once("loop", step)
         if step == 2:
             torch.distributed.barrier()
         parts.append(trainer.accelerator.gather_for_metrics(batch["x"]))
