@@ -330,7 +330,10 @@ class NodeClient(NodeClientCore):
         points = self._pulse.points + 1
         this_worker.step = step
         self._stack_sent_at.clear()
+        has_rested = self._pulse.stage == msg.RESTS
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
+        if has_rested or stage == msg.RESTS:  # at a stop, the node lets a resting worker go without a checkpoint
+            self._send(self._pulse)
 
     def report_waiting(self, waits: bool) -> None:
         """Report with the next heartbeat whether this worker waits for others: then it doesn't count as hung."""
@@ -348,7 +351,6 @@ class NodeClient(NodeClientCore):
     def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""
         self.report_progress(this_worker.step, msg.RESTS)
-        self._send(self._pulse)
 
     def suspect(self, worker_id: str, why: str) -> None:
         """Report that another worker doesn't respond; its node will check it."""
