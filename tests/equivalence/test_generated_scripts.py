@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from support import warm
+from support import generated_trainers, warm
 from support.generated_scripts import FIRST_SHARDED, REPEATABLE_LOOPS, Script, draw_script, text_of
 from support.torchrun_job import Event, TrainJob
 
@@ -136,3 +136,19 @@ def test_a_drawn_script_prints_what_it_prints_under_torchrun(seed, compares_bits
     if compares_bits:
         assert killed.results["digest"] == healthy.results["digest"], killed.story
         assert killed.results == healthy.results, killed.story
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3 * TIMEOUT_S + 60)
+@pytest.mark.parametrize("seed", range(24), ids=lambda seed: f"{generated_trainers.draw_script(seed).framework}-{seed}")
+def test_a_drawn_script_with_hooks_trains_what_it_trains_under_torchrun(seed, tmp_path: Path):
+    script = generated_trainers.draw_script(seed)
+    path = tmp_path / "train.py"
+    path.write_text(generated_trainers.text_of(script))
+    stock = run_stock(script, path)
+    healthy = run(script, path, "healthy")
+    check_results(healthy, stock.results)
+    killed = run(script, path, "killed")
+    assert (tmp_path / "killed" / "killed.pid").exists(), f"the kill never came: {killed.story}"
+    assert killed.results == healthy.results, killed.story
+    assert healthy.output.count("BODY;") == stock.output.count("BODY;"), healthy.story
