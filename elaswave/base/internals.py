@@ -301,8 +301,10 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.pytorch.loops.loop:_Loop.{_restarting, _loaded_from_state_dict, _resuming_from_checkpoint}",
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher, "
         "_data_source}",
-        "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor}",
-        "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization.{_optimizer_step, _optimizer_zero_grad}",
+        "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor, "
+        "_build_kwargs, _should_accumulate, _should_check_val_epoch, _should_check_val_fx}",
+        "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization._make_closure",
+        "lightning.pytorch.loops.optimization.closure:AbstractClosure._result",
         "lightning.pytorch.loops.evaluation_loop:_EvaluationLoop.{_results, _combined_loader, _stage, "
         "_seen_batches_per_dataloader, _on_evaluation_model_eval, _on_evaluation_model_train, _on_evaluation_start, "
         "_on_evaluation_end, _print_results}",

@@ -166,11 +166,3 @@ def sampler_of_rank(own: DistributedSampler, rank: int, workers: int) -> Distrib
 def rounds_in(batches: int, workers: int) -> int:
     """Return how many rounds, of one batch per worker, these batches make; the last round may be incomplete."""
     return math.ceil(batches / workers)
-
-
-def share_of_full_step(batches: int, workers: int, accumulation: int) -> float:
-    """Return the factor for a step's mean gradient, which is below 1 in a step with fewer rounds.
-
-    Accelerate and Lightning divide each loss by `accumulation`, also in such a step.
-    """
-    return rounds_in(batches, workers) / accumulation

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Self, cast
 
 from torch import nn
@@ -19,7 +19,7 @@ from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.checkpoints import marks_for_shapes
 from elaswave.script.loop.corrections import BY_RANK_KEY, Corrections
-from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.idle import as_in_batch, batches_of
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.older_runs import planned_steps
 from elaswave.script.loop.once import Once
@@ -202,6 +202,29 @@ class Runtime:
     def is_in_filler(self) -> bool:
         """Whether the present batch only fills an epoch's last round, so that its loss must count as nothing."""
         return self._loop.collectives.is_in_filler
+
+    @property
+    def is_own_batch(self) -> bool:
+        """Whether the present batch is in this worker's share, and not another's that it repeats."""
+        return self._loop.assignment.is_own
+
+    @property
+    def has_further_batch(self) -> bool:
+        """Whether this worker's share has another batch, so only a failure ends its pass behind the present one."""
+        loop = self._loop
+        return loop.status.is_computing and not loop.replay.is_on and loop.assignment.has_further
+
+    def begin_round(self) -> None:
+        """Say that each worker runs the code from here to its next batch's work once, so collectives there can meet."""
+        self._loop.collectives.begin_round()
+
+    def watch_variables(self) -> Callable[[], list[str]]:
+        """Return a function that names the script's variables which have changed since this call."""
+        return self._loop.script.watch()
+
+    def as_in_batch(self) -> AbstractContextManager[None]:
+        """Return the context for code that the others have run in a batch, if this worker's pass has ended before."""
+        return as_in_batch(self._loop)
 
     @property
     def only_gathers_values(self) -> bool:

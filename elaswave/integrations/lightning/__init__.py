@@ -23,12 +23,10 @@ from elaswave.base.internals import LIGHTNING_INTERNALS
 from elaswave.base.patches import Patch
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
-from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import (
     Fabric,
-    Trainer,
     accelerator_connector,
     fabric_connector,
     of_fabric,
@@ -43,13 +41,10 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
         "lightning.fabric:Fabric._validate_launched",
-        "lightning.pytorch:Trainer.num_training_batches",
-        "lightning.pytorch:Trainer.accumulate_grad_batches",
     ),
     reason=(
-        "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. Its loop takes a step for "
-        "one batch, while scripts read the numbers of batches that they have with DDP. An elastic Fabric needs no "
-        "`launch`."
+        "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. An elastic Fabric "
+        "needs no `launch`."
     ),
     tested="lightning",
     switch=(
@@ -66,16 +61,7 @@ SHARDING_STRATEGIES = (
     *(of_trainer.FSDPStrategy, of_trainer.ModelParallelStrategy),
     *(of_fabric.FSDPStrategy, of_fabric.ModelParallelStrategy),
 )
-OWN_METHODS = (
-    "open_step",
-    "end_epoch",
-    "compute_batches",
-    "evaluate",
-    "free_device",
-    "write_state",
-    "read_state",
-    "all_reduce",
-)
+OWN_METHODS = ("end_epoch", "evaluate", "free_device", "write_state", "read_state", "all_reduce")
 
 of_trainer.StrategyRegistry.register(NAME, TrainerStrategy, "continues when workers fail", override=True)
 of_fabric.STRATEGY_REGISTRY.register(NAME, FabricStrategy, "continues when workers fail", override=True)
@@ -176,23 +162,7 @@ def validate_launched(fabric: Fabric) -> None:
         _validate_launched(fabric)
 
 
-def _show_to_script(name: str, for_lightning: Callable[[Trainer], Any]) -> None:
-    """Make the Trainer's attribute `name` count batches for the script, while Lightning sees each step as one batch.
-
-    The script reads it from `BatchOptions.for_script`; Lightning gets `for_lightning(trainer)`.
-    """
-
-    def read(trainer: Trainer) -> Any:
-        options = trainer.strategy.options if isinstance(trainer.strategy, TrainerStrategy) else None
-        is_shown = options is not None and name in options.for_script and is_script_calling()
-        return options.for_script[name] if options and is_shown else for_lightning(trainer)
-
-    setattr(Trainer, name, property(read, lambda trainer, value: vars(trainer).update({name: value})))
-
-
 LIGHTNING_CONNECTORS.check()
-_show_to_script("num_training_batches", vars(Trainer)["num_training_batches"].fget)
-_show_to_script("accumulate_grad_batches", lambda trainer: vars(trainer)["accumulate_grad_batches"])
 _validate_launched = Fabric._validate_launched
 Fabric._validate_launched = validate_launched  # type: ignore[method-assign]
 _rank_zero_first = Fabric.rank_zero_first

@@ -20,6 +20,7 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.pytorch import strategies as of_trainer
     from lightning.pytorch.callbacks import ProgressBar
     from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
+    from lightning.pytorch.loops.optimization.automatic import Closure, ClosureResult
     from lightning.pytorch.trainer.connectors import accelerator_connector, data_connector
     from lightning.pytorch.trainer.connectors.data_connector import (
         _get_distributed_sampler,
@@ -29,6 +30,7 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.pytorch.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from lightning.pytorch.utilities.data import _is_dataloader_shuffled, _update_dataloader
     from lightning.pytorch.utilities.model_helpers import is_overridden
+    from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 else:
     from lightning_fabric import Fabric
     from lightning_fabric import connector as fabric_connector
@@ -43,6 +45,7 @@ else:
     from pytorch_lightning import strategies as of_trainer
     from pytorch_lightning.callbacks import ProgressBar
     from pytorch_lightning.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
+    from pytorch_lightning.loops.optimization.automatic import Closure, ClosureResult
     from pytorch_lightning.trainer.connectors import accelerator_connector, data_connector
     from pytorch_lightning.trainer.connectors.data_connector import (
         _get_distributed_sampler,
@@ -52,10 +55,13 @@ else:
     from pytorch_lightning.trainer.states import RunningStage, TrainerFn, TrainerStatus
     from pytorch_lightning.utilities.data import _is_dataloader_shuffled, _update_dataloader
     from pytorch_lightning.utilities.model_helpers import is_overridden
+    from pytorch_lightning.utilities.signature_utils import is_param_in_hook_signature
 
 __all__ = [
     "CPUAccelerator",
     "CSVLogger",
+    "Closure",
+    "ClosureResult",
     "Fabric",
     "LightningModule",
     "MLFlowLogger",
@@ -81,6 +87,7 @@ __all__ = [
     "fabric_connector",
     "has_len",
     "is_overridden",
+    "is_param_in_hook_signature",
     "of_fabric",
     "of_trainer",
 ]

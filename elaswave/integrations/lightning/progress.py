@@ -1,5 +1,6 @@
 """The position of Lightning's Trainer, as a state that new workers get and that a repeated step begins with."""
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,6 +17,12 @@ from elaswave.state.states import storable
 
 KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
 WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
+COUNTS_BATCHES_KEY = "counts_batches"  # in a state; one without it has counted each step as one batch
+COUNTED_STEPS = (
+    "the checkpoint is of a release in which Lightning took a step for one batch; from here on, as under torchrun, it "
+    "divides each loss by accumulate_grad_batches, which may change the last digits, and its hooks, a scheduler's "
+    "frequency and a fraction as val_check_interval count batches"
+)
 
 
 class Progress:
@@ -43,7 +50,7 @@ class Progress:
         """Return the state of the fit loop and of the monitors; `inside` marks it as that of a running Trainer."""
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
-        return {"inside": True, "loops": loops} | self._monitors.state()
+        return {"inside": True, "loops": loops, COUNTS_BATCHES_KEY: True} | self._monitors.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
@@ -139,13 +146,30 @@ class Progress:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
         fit = self._trainer.fit_loop
         loops = self._pending_loop_state
+        counts_batches = COUNTS_BATCHES_KEY in self._loaded_state
         self._pending_loop_state = {}
         self._loaded_state = {"inside": False}
         if loops:
             fit.load_state_dict(loops)
             _clear_restart_flags(fit)
+        if loops and not counts_batches:
+            convert_steps_to_batches(self._trainer)
         if loops and fit._data_fetcher is not None:  # the main worker's successor may take over after the training
             fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
+
+
+def convert_steps_to_batches(trainer: Any) -> None:
+    """Convert the counters that a Trainer has loaded from a state without `COUNTS_BATCHES_KEY`, and tell the user."""
+    accumulate = trainer.accumulate_grad_batches
+    if accumulate == 1:
+        return
+    progress = trainer.fit_loop.epoch_loop.batch_progress
+    length = trainer.num_training_batches
+    in_epoch = min(progress.current.ready * accumulate, length)
+    epochs, steps = divmod(progress.total.ready - progress.current.ready, math.ceil(length / accumulate))
+    progress.total.increment_by(epochs * length + steps * accumulate + in_epoch - progress.total.ready)
+    progress.current.increment_by(in_epoch - progress.current.ready)
+    world.tell(COUNTED_STEPS)
 
 
 def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:

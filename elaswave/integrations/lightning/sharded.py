@@ -173,12 +173,11 @@ class ShardedTrainerStrategy(TrainerStrategy):
         return RepeatingStepLoader(self, dataloader) if self.is_training else super().process_dataloader(dataloader)
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
-        """Compute the step's batches, and only then step the optimizer, without a closure.
+        """Compute the step's last batches, and only then step the optimizer, without a closure.
 
         While it steps, an optimizer has shards in place of its parameters.
         """
-        compute = partial(self.compute_batches, closure)
-        loss = self.precision_plugin._wrap_closure(model or self.lightning_module, optimizer, compute)
+        loss = self.precision_plugin._wrap_closure(model or self.lightning_module, optimizer, closure)
         optimizer.step(**more)
         return loss
 

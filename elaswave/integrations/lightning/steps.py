@@ -1,6 +1,5 @@
 """The steps of a job, as the training loader of Lightning's Trainer."""
 
-import math
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -10,10 +9,9 @@ from torch.utils.data import DataLoader
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import step_size
-from elaswave.integrations.interface.callers import is_script_calling
-from elaswave.integrations.lightning.data import Epoch
+from elaswave.integrations.lightning.data import Epoch, loop_limits
 from elaswave.integrations.lightning.loaders import loader_for_job, of_present_rank
-from elaswave.integrations.lightning.progress import Progress
+from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.loop.step import Step
 
@@ -22,21 +20,22 @@ if TYPE_CHECKING:
 
 
 class StepLoader:
-    """The training loader that a Trainer sees: one batch of each step, epoch by epoch."""
+    """The training loader that a Trainer sees: a batch for each of a step's `Slots`, epoch by epoch."""
 
     def __init__(self, strategy: "TrainerStrategy", given: Any) -> None:
         self._of_rank = of_present_rank(strategy.trainer, given)
+        limit = strategy.trainer.limit_train_batches
         hook = strategy.loader_hook
-        loader = given if hook is None else loader_for_job(strategy.trainer, given, hook, strategy.options.limit)
+        loader = given if hook is None else loader_for_job(strategy.trainer, given, hook, limit)
         if not isinstance(loader, DataLoader):
             reason = "can't be shared out among the workers"
             raise NotElastic("train_dataloader", type(loader).__name__, reason, "use a DataLoader")
         if (data := rank_data_of(loader)) is not None:
             self._of_rank = data.own_loader
         find_planned_steps = partial(strategy.runtime.planned_steps_of_run, [strategy.trainer.lightning_module])
-        self.loader = strategy.step_size.loader_for(loader, find_planned_steps, strategy.options.loop_limits)
+        self.loader = strategy.step_size.loader_for(loader, find_planned_steps, loop_limits(strategy.trainer))
         self._strategy = strategy
-        self.epoch = Epoch(strategy.trainer, self.loader, strategy.options, strategy.workers)
+        self.epoch = Epoch(strategy.trainer, self.loader, strategy.workers)
         self._steps: Iterator[Step] = iter(())
         self._first_step: Step | None = None
         self._progress: Progress | None = None
@@ -46,10 +45,8 @@ class StepLoader:
         return getattr(vars(self).get("_of_rank"), name)
 
     def __len__(self) -> int:
-        """Return the number of steps in an epoch; to the script and before the training, a rank's number of batches."""
-        options = self._strategy.options
-        shows_batches = options.shows_batches or (options.for_script and is_script_calling())
-        return self.epoch.rounds if shows_batches else self.epoch.steps
+        """Return a rank's number of batches; `ENDLESS` if unknown, as the Trainer would otherwise read ahead."""
+        return ENDLESS if self.epoch.length is None else self.epoch.length
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         """Set the steps, and wait for the first one together with the other workers."""
@@ -58,7 +55,7 @@ class StepLoader:
         self._first_step = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this worker's first batch of each step of one epoch; the strategy computes the step's other batches."""
+        """Yield the batches of one epoch."""
         if self._first_step is None:
             self._strategy.end_epoch()
         assert self._progress is not None
@@ -66,20 +63,9 @@ class StepLoader:
             self._progress.is_running = True
             if (step := self._take_step()) is None:
                 return
-            step_in_epoch = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
-            if step.ends_epoch and self.epoch.rounds == ENDLESS:
-                self._show_end_of_data()
-            yield self._strategy.open_step(step)
-            if step.ends_epoch or (self.epoch.is_stream and step_in_epoch >= self.epoch.steps):
+            yield from self._strategy.slots.batches_of(step, ends_data=step.ends_epoch and self.epoch.length is None)
+            if step.ends_epoch:
                 return
-
-    def _show_end_of_data(self) -> None:
-        """Tell the Trainer that its next batch is the last of data without a length, as its own look-ahead would."""
-        trainer = self._strategy.trainer
-        fetcher = trainer.fit_loop._data_fetcher
-        fetcher.length = fetcher.fetched + 1
-        if not isinstance(trainer.val_check_interval, int):
-            trainer.val_check_batch = math.inf
 
     def _take_step(self) -> Step | None:
         """Return the job's next step, or None, and give the Trainer the counters of a state that was just loaded."""
@@ -110,7 +96,8 @@ class StepLoader:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the job's position, step size and monitors, which Lightning stores as its loader's state."""
-        sizes = {"workers": self._strategy.workers, "accumulate": self._strategy.options.accumulate}
+        accumulate = self._strategy.trainer.accumulate_grad_batches
+        sizes = {"workers": self._strategy.workers, "accumulate": accumulate, COUNTS_BATCHES_KEY: True}
         monitors = self._strategy.by_ranks.monitors.state()
         return sizes | {step_size.KEY: self._strategy.step_size.kept} | self._strategy.runtime.state() | monitors
 

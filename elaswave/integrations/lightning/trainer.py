@@ -1,6 +1,6 @@
-"""Elastic training for Lightning's Trainer, through its strategy: what the Trainer takes for one batch is a step.
+"""Elastic training for Lightning's Trainer, through its strategy.
 
-The Trainer's hooks get the first batch that this worker has in the step; the optimizer's closure computes all of them.
+The Trainer runs its own loop, with the job as its loader and its sum of gradients; see `slots`.
 What follows a step (clipping, schedulers, callbacks, validation) runs on every worker with the same numbers.
 """
 
@@ -21,14 +21,14 @@ from torch.utils.data import DataLoader
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel, launched, step_size
+from elaswave.integrations.interface import launched, step_size
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.lightning.data import BatchOptions, Epoch, evaluating_for_all
+from elaswave.integrations.lightning.data import Epoch, evaluating_for_all
 from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
 from elaswave.integrations.lightning.logs import (
     DirectRows,
@@ -47,10 +47,13 @@ from elaswave.integrations.lightning.package import (
     callbacks,
     data_connector,
     has_len,
+    is_param_in_hook_signature,
     of_trainer,
 )
-from elaswave.integrations.lightning.progress import Progress
+from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.ranks import ValidationByRanks
+from elaswave.integrations.lightning.slots import Slots, transferred
+from elaswave.integrations.lightning.step_ends import keeping_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.validation import divided
 from elaswave.integrations.lightning.world import DividedPrediction, InWorld, name_backend, run_reduction
@@ -58,8 +61,6 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.job import Job
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
-from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.loop.step import Step
 
 LIGHTNING_LOOPS = Patch(
     name="lightning-loops",
@@ -71,7 +72,8 @@ LIGHTNING_LOOPS = Patch(
         "The worker that logs changes after a failure, and loggers write each row at once. Copies of validation "
         "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
         "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks. "
-        "A lock takes the place of the barrier around `prepare_data`."
+        "A lock takes the place of the barrier around `prepare_data`. The training loop's closures also compute the "
+        "batches of missing ranks, and validations and hooks that decide wait for the end of an accumulation."
     ),
     tested="lightning",
     switch=(
@@ -113,6 +115,12 @@ def refuse_inelastic_options(trainer: Any, module: Any) -> None:
         raise NotElastic("automatic_optimization", False, reason, remedy)
     if getattr(trainer, "_val_check_time_interval", None) is not None:
         raise NotElastic("Trainer(val_check_interval)", "a time", "workers have different clocks", "count batches")
+    interval = trainer.val_check_interval
+    if isinstance(interval, int) and trainer.limit_val_batches and interval % trainer.accumulate_grad_batches:
+        remedy = f"use a multiple of accumulate_grad_batches, {trainer.accumulate_grad_batches}"
+        raise NotElastic("Trainer(val_check_interval)", interval, "would validate within a step", remedy)
+    if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
+        raise NotElastic("training_step", "dataloader_iter", "takes batches that the job shares out", "take one batch")
 
 
 def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
@@ -154,7 +162,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         super().__init__(**more)
         self.job: Any = job
         self.__owns_job = False
-        self.options: Any = None  # the `BatchOptions` of the Trainer that fits
+        self.slots: Any = None  # the `Slots` of the Trainer that fits
         self.workers = launched.initial_workers()
         self.step_size = step_size.StepSize(1)
         self.loader_hook: LoaderHook | None = None  # if the training data sees its rank
@@ -163,12 +171,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.__sigterm_handler: Any = None
         self.__loader: Any = None  # the `StepLoader` of the job's present loop
         self.__progress: Any = None
-        self.__step: Any = None
-        self.__batches: Iterator[Any] = iter(())
-        self.__further_batch = NO_BATCH
-        self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
-        self.__log: Any = None
         self.__rows: Any = None  # `DirectRows`, once a Trainer runs
         self.__evaluation = ExitStack()
         self.by_ranks = ValidationByRanks(is_sharded=self.is_sharded)
@@ -193,7 +196,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         return self.__is_fitting and self.trainer.training
 
     def __is_step_unlogged(self) -> bool:
-        return self.__step is not None and not self.runtime.step_is_logged
+        return self.slots is not None and self.slots.step is not None and not self.runtime.step_is_logged
 
     def __take_over(self) -> None:
         """Continue the logs on this worker, which succeeds the failed main worker."""
@@ -248,9 +251,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             return
         self.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # the job agrees on a stop itself
         refuse_inelastic_options(self.trainer, self.lightning_module)
-        self.options = BatchOptions(self.trainer)
-        self.options.count_steps()
-        self.step_size = step_size.StepSize(self.options.accumulate)
+        self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches)
         self.__owns_job |= self.job is None
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
@@ -364,14 +365,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
         ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
         position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
-        accumulation = saved.get("accumulate", self.options.accumulate)
+        accumulation = saved.get("accumulate", self.trainer.accumulate_grad_batches)
         kept = saved.get(step_size.KEY)
         self.step_size.resume(position, kept, workers=self.workers, accumulation=accumulation, workers_now=self.workers)
-        if self.step_size.accumulation != self.options.accumulate:
-            self.options.restore()
-            self.trainer.accumulate_grad_batches = self.step_size.accumulation
-            self.options = BatchOptions(self.trainer)
-            self.options.count_steps()
+        if self.step_size.accumulation != self.trainer.accumulate_grad_batches:
+            self.__limits.enter_context(replaced(self.trainer, accumulate_grad_batches=self.step_size.accumulation))
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Serve a barrier, and at the one named "run-stage" of `fit`, enter the job together with the others.
@@ -395,7 +393,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         refuse_synchronized_statistics(trainer, self.lightning_module)
         saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
-        self.options.take_steps_for_batches(is_resumed=bool(saved))
+        self.__limits.enter_context(keeping_steps_whole(trainer, is_resumed=bool(saved)))
         if fit._combined_loader is None:
             return
         loader = self.__training_loader()
@@ -414,9 +412,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        self.__log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
+        step_log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
         self.runtime.follow_monitors(steering_metrics(trainer))
-        self.lightning_module.log = self.__log.log
+        self.lightning_module.log = step_log.log
+        self.slots = Slots(trainer, self.runtime, self.workers, step_log, self.__rows)
+        self.__limits.enter_context(self.slots.installed())
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self.reloads:
@@ -448,7 +448,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         """
         trainer = self.trainer
         progress = self.__progress
-        batches_per_step = self.options.accumulate * self.workers
+        batches_per_step = self.trainer.accumulate_grad_batches * self.workers
         steps = self.job.steps(
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
@@ -473,7 +473,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if self.reloads:
             self.__loader.finish_loop()
             loader = self.__training_loader()
-            self.options.show_length(loader.epoch.rounds)
             self.__begin_loop(loader, epochs=1, epoch=self.trainer.fit_loop.epoch_progress.current.processed)
 
     def __after_handover(self, progress: Progress) -> None:
@@ -486,7 +485,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
         `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
         """
-        accumulate = self.options.accumulate
+        accumulate = self.trainer.accumulate_grad_batches
         if (before := saved.get("accumulate", accumulate)) != accumulate:
             reason = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
             remedy = "resume with that number, or load only the weights"
@@ -501,7 +500,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         position = saved.get("position") or position_of_older_checkpoint
         if ends_loop:
             position = position | {"before": position["step"], "place": None}
-        return self.runtime.resume(loader, position, saved["exponents"])
+        exponents = saved["exponents"]
+        if COUNTS_BATCHES_KEY not in saved:
+            convert_steps_to_batches(self.trainer)
+            exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]  # its losses weren't divided
+        return self.runtime.resume(loader, position, exponents)
 
     def on_train_end(self) -> None:
         launched.check_joined(self.job, "lightning", "Trainer")
@@ -523,8 +526,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if not self.__is_fitting or self.job is None:
             return
         launched.show_size(0)
-        if self.options is not None:
-            self.options.restore()
+        self.slots = None
         self.lightning_module.__dict__.pop("log", None)
         error = self.__error
         self.__error = None
@@ -544,32 +546,12 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         can_share = self.__is_fitting and isinstance(dataloader, DataLoader) and has_len(dataloader)
         return shared_loader(self, dataloader) if can_share else dataloader
 
-    def open_step(self, step: Step) -> Any:
-        """Start a step, and return the first batch that this worker has in it."""
-        self.__step = step
-        self.__is_first_pass = True
-        self.options.begin_step(data_parallel.rounds_in(len(step.batches), self.workers))
-        batch = self.__begin_pass(step)
-        update_role()
-        self.__rows.begin_step()
-        return batch
-
-    def __begin_pass(self, step: Step) -> Any:
-        """Begin to go through this worker's batches of a step, and return the first. LBFGS makes several passes."""
-        self.__batches = self.runtime.batches_of(step)
-        return next(self.__batches)
-
-    def __prepare_batch(self, batch: Any) -> Any:
-        """Prepare a batch as the Trainer does with the first one of a step."""
-        batch = self.precision_plugin.convert_input(batch)
-        batch = self.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-        return self.batch_to_device(batch, dataloader_idx=0)
-
     def evaluate(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Iterate over all batches of a validation; every worker computes some of the forward passes."""
         all_take_part = not self.trainer.sanity_checking  # a new worker does the sanity check alone
+        transfer = partial(transferred, self.trainer)
         self.__outputs = SharedOutputs(
-            self.job, callable_modules(self.lightning_module), self.__prepare_batch, all_take_part=all_take_part
+            self.job, callable_modules(self.lightning_module), transfer, all_take_part=all_take_part
         )
         return self.__outputs.iterate(batches)
 
@@ -578,42 +560,9 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         with nullcontext() if outputs is None else outputs.for_batch(batch):
             return super().validation_step(batch, *args, **more)
 
-    def training_step(self, *args: Any, **more: Any) -> Any:
-        """Call the module's `training_step` with this worker's present batch, and the index it would have under DDP."""
-        if self.__further_batch is not NO_BATCH:  # the Trainer knows only the first batch of a step
-            args = (self.__further_batch, *args[1:])
-        if len(args) > 1:
-            round_in_step = self.runtime.batch_in_step // self.workers
-            args = (args[0], args[1] * self.options.accumulate + round_in_step, *args[2:])
-        world.begin_batch()
-        self.__log.begin_batch(self.__step)
-        return super().training_step(*args, **more)
-
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        """Run the backward pass, with the loss scaled down in an epoch's shorter last step, as it is under DDP."""
-        factor = data_parallel.share_of_full_step(len(self.__step.batches), self.workers, self.options.accumulate)
-        factor *= not self.runtime.is_in_filler  # its gradients could reach other ranks through its collectives
-        return super().backward(closure_loss if factor == 1.0 else closure_loss * factor, *args, **more)
-
-    def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
-        return super().optimizer_step(optimizer, partial(self.compute_batches, closure), model, **more)
-
-    def compute_batches(self, closure: Any) -> torch.Tensor:
-        """Call the closure, which computes one batch, for each batch that this worker has in the step."""
-        step = self.__step
-        self.__further_batch = NO_BATCH if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
-        self.__is_first_pass = False
-        while True:
-            if (loss := closure()) is not None:
-                step.log(loss=loss)
-            if (batch := next(self.__batches, NO_BATCH)) is NO_BATCH:
-                break
-            self.__further_batch = self.__prepare_batch(batch)
-        self.__further_batch = NO_BATCH
-        update_role()
-        self.__rows.end_batches()
-        self.__log.end_step(step, is_abandoned=self.runtime.step_is_abandoned)
-        return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
+        """Run the backward pass; a filler's with a loss of zero, as collectives could pass its gradients on."""
+        return super().backward(closure_loss * 0.0 if self.runtime.is_in_filler else closure_loss, *args, **more)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the main worker's value, such as whether a file exists, or time is up.

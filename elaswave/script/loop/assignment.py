@@ -93,6 +93,11 @@ class BatchAssignment:
         """Whether the other ranks rely on this computation of the current batch."""
         return self.counts or self.current >= len(self.all_batches)
 
+    @property
+    def has_further(self) -> bool:
+        """Whether this worker has a batch or filler left besides the current one."""
+        return any(number != self.current for number in (*self.missing(), *self._missing_fillers()))
+
     def repeat(self, number: int) -> None:
         """Make another worker's batch the current one. It is computed again, and counts as nothing."""
         self.current = number

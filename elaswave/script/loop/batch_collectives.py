@@ -74,6 +74,7 @@ class BatchCollectives:
         self._is_repeated = False
         self._has_results = False  # the knowledge is of this step, and of all its rounds
         self._has_worked = False
+        self._has_worked_in_round = False
         self._has_passed = False
         self._failed_at = -1  # the number of agreements
 
@@ -123,6 +124,13 @@ class BatchCollectives:
         if may_guess and not (self._has_worked or self._loop.ranks.are_real):
             self._loop.script.snapshot_before_pass()
         self._has_worked = True
+        self._has_worked_in_round = True
+
+    def begin_round(self) -> None:
+        """Record that a framework's loop begins an iteration, whose code before the work runs once on each worker."""
+        self._has_worked_in_round = False
+        if self._batch is not None:
+            self._batch.has_begun = False
 
     @property
     def only_gathers_values(self) -> bool:
@@ -168,6 +176,7 @@ class BatchCollectives:
         self._is_repeated = False
         self._has_results = False
         self._has_worked = False
+        self._has_worked_in_round = False
         self._has_passed = True
         self._loop.script.forget_pass()
 
@@ -258,7 +267,7 @@ class BatchCollectives:
             return batch.has_begun and batch.number // size < num_batches // size
         if batch.has_begun:
             return True
-        is_shown = not loop.script.will_put_back if loop.script.visible_every else not self._has_worked
+        is_shown = not loop.script.will_put_back if loop.script.visible_every else not self._has_worked_in_round
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from elaswave.script.data.seeds import AFTER_BATCHES
@@ -34,3 +35,19 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
         parameter.grad = gradient
     loop.buffers.end_batch(None)
     loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
+
+
+@contextmanager
+def as_in_batch(loop: "Loop") -> Iterator[None]:
+    """Treat the code in this context as part of a batch, behind a pass: it waits for nobody, and isn't journaled."""
+    if loop.status.step_is_abandoned:
+        yield
+        return
+    loop.replay.pause()
+    loop.status.is_computing = True
+    try:
+        with restoring(loop.generators.keys), loop.opening(0):
+            yield
+    finally:
+        loop.status.is_computing = False
+    loop.replay.resume()

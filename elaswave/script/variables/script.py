@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
@@ -167,6 +167,11 @@ class Script:
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
         return paths
+
+    def watch(self) -> Callable[[], list[str]]:
+        """Return a function that gives the paths of the variables which have changed since this call."""
+        undo = self._snapshot()
+        return list if undo is None else undo.other_values
 
     def hides(self, number: int) -> bool:
         """Return whether what the script changes while it computes batch `number` must be undone afterwards.

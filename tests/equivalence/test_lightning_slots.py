@@ -1,0 +1,54 @@
+"""Lightning keeps its bits through kills between accumulated batches, and a smaller job shares out single ones."""
+
+import json
+import re
+from collections import Counter
+from contextlib import closing
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+
+SCRIPT = str(ROOT / "tests/support/lightning_slots_script.py")
+CASE = {"accumulation": 3, "batches": 22, "epochs": 3, "kills": [], "is_sharded": False, "gathers": False}
+TIMEOUT_S = 300
+
+pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
+
+
+def run(folder, workers, ranks, *, restarts=0, **case):
+    variables = {"CASE": json.dumps(CASE | case | {"folder": str(folder)}), "ELASWAVE_WORKERS": str(ranks)}
+    variables |= {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
+    with closing(TrainJob(folder, variables)) as job:
+        agent = job.torchrun(workers, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, restarts=restarts)
+        status = job.ended(agent, TIMEOUT_S)
+        output = job.output(agent)
+    assert status == 0, output
+    return output
+
+
+def results_in(output):
+    return {*re.findall(r"result (\d+) (\d+) (\S+);", output)}
+
+
+@pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(is_sharded, tmp_path):
+    killed = run(tmp_path / "killed", 3, 3, restarts=2, is_sharded=is_sharded, kills=[[1, 1, 1], [2, 5, 0]])
+    assert len([*tmp_path.glob("killed/killed *")]) == 2
+    expected = results_in(run(tmp_path / "other", 1 + is_sharded, 3, is_sharded=is_sharded))
+    assert [result[:2] for result in expected] == [("9", "23")]
+    assert results_in(killed) == expected, killed
+
+
+@pytest.mark.parametrize(("ranks", "at_most"), [(3, 5), pytest.param(8, 10, marks=pytest.mark.slow)])
+def test_lightning_shares_out_the_single_batches_of_a_missing_rank(ranks, at_most, tmp_path):
+    output = run(tmp_path, ranks - 1, ranks, accumulation=ranks, batches=7 * ranks**2, epochs=1)
+    by_step = [Counter(re.findall(rf"batch of step {step} on (\d+);", output)) for step in range(7)]
+    without_checks = [counts for counts in by_step if counts.total() == ranks**2]
+    assert {max(counts.values()) for counts in without_checks} == {at_most}, by_step
+
+
+@pytest.mark.slow
+def test_a_collective_before_lightnings_closure_has_all_ranks(tmp_path):
+    output = run(tmp_path, 3, 3, gathers=True)
+    assert re.findall(r"ranks (\[.*?\]);", output) == 27 * ["[0, 1, 2]"], output
