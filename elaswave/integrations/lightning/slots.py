@@ -8,7 +8,7 @@ one if that is over. The last slot lies within the optimizer's step: it computes
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -113,7 +113,12 @@ class Slots:
     def _begin_pass(self) -> None:
         self._is_summed = False
         self._batches = self._runtime.batches_of(self.step)
-        self._next_batch = next(self._batches)
+        with self._outside_of_hooks():
+            self._next_batch = next(self._batches)
+
+    def _outside_of_hooks(self) -> AbstractContextManager[None]:
+        """Return a context that hides the name of the running hook, lest the job take it for a change by a batch."""
+        return replaced(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
         """Return the batch with which the next slot begins; a computed one if this worker has none left."""
@@ -211,7 +216,7 @@ class Slots:
 
     def _take_batch(self) -> bool:
         """Take the job's next batch, and return whether there is one. If not, the gradients are summed."""
-        with self._counters_kept():  # the recovery of a sharded model restores those of the step's start
+        with self._counters_kept(), self._outside_of_hooks():  # a sharded recovery restores the step's first counters
             self._next_batch = next(self._batches, NO_BATCH)
         return self._next_batch is not NO_BATCH
 
