@@ -31,9 +31,9 @@ LOGGER_PLACES = ("_save_dir", "_root_dir", "_version")  # attributes of Lightnin
 
 
 def update_role() -> bool:
-    """Tell Lightning whether this is the main worker, and return that. It is not while it acts as another rank."""
+    """Tell Lightning the rank, and return whether this is the main worker. It is not while it acts as another rank."""
     is_main = role.is_main() and world.imitated_rank == 0
-    vars(rank_zero_only)["rank"] = 0 if is_main else 1
+    vars(rank_zero_only)["rank"] = 0 if is_main else world.rank or 1
     return is_main
 
 
