@@ -117,6 +117,7 @@ $terms
 
 
 hooks = Hooks()
+lightning.seed_everything(0)  # otherwise the launchers shuffle differently
 module = Module()
 module.net = net
 lightning.Trainer(
