@@ -215,7 +215,8 @@ class FrameworkRanks:
 
     def have_batches_changed_variables(self) -> bool:
         """Return whether the batches of the reported pass have changed variables that a later batch may read."""
-        changed = {*self._offer.in_batches} if self._offer else set[str]()
+        # Without a capture before the batches, the changes may be those of earlier hooks. The next pass has one.
+        changed = {*self._offer.in_batches} if self._offer and self._before_batches else set[str]()
         passing = {*self.paths_of_hooks, *self._loop.script.inner_functions()} if changed else set[str]()
         return bool(changed.difference(within(changed, passing)))
 
