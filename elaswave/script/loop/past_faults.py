@@ -32,6 +32,7 @@ FAULTS = (
     Fault("a Trainer's own get_batch_samples and save_model, and its loader's length", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("a Trainer's tokens seen, sync_gradients and on_substep_end within a step", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("split_between_processes, and loops over a Trainer's evaluation loader", OWN_LOADERS, Trait.FRAMEWORK),
+    Fault("Lightning's hooks and counters between accumulated batches", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("Accelerate's gradients between accumulated batches, and its save hooks", OWN_LOADERS, Trait.SCRIPT_LOOP),
     Fault("reductions in place or with gradients", PROCESS_GROUP, Trait.FRAMEWORK),
     Fault("the rank in a collator or compute_metrics, and is_last_process", PROCESS_GROUP, Trait.FRAMEWORK),

@@ -13,6 +13,7 @@ TOLD_AS_FAULT = {
     "between accumulated batches": "between accumulated batches",
     "split_between_processes": "split_between_processes",
     "evaluation loader": "evaluation loader",
+    "accumulates with Lightning": "Lightning's hooks and counters",
     "a save hook": "save hooks",
     "`on_substep_end` changes": "on_substep_end",
     "ignores the result": "reductions in place",
