@@ -85,3 +85,11 @@ def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, case, tm
     assert hooks_in(tmp_path / "healthy", case) == hooks_in(healthy[0], case)
     assert run(tmp_path / "killed", cases=case, kills={case: [1, "compute_loss"]}, SHARDED="1") == sharded
     assert run(tmp_path / "larger", 3, case, SHARDED="1", ELASWAVE_WORKERS="2") == sharded
+
+
+@pytest.mark.parametrize(("case", "kills", "step"), [("iterator", {}, 2), ("file", {"file": [1, "compute_loss"]}, 3)])
+def test_carried_state_is_refused_before_a_batch_of_another_rank_counts(case, kills, step, tmp_path):
+    with pytest.raises(AssertionError, match="different gradients when the same batch is computed twice"):
+        run(tmp_path, cases=case, kills=kills)
+    ended = [number for hooks in hooks_in(tmp_path, case) for hook, number, *_ in hooks if hook == "on_step_end"]
+    assert max(ended) == step - 1

@@ -19,6 +19,7 @@ RANKS = int(os.environ["WORLD_SIZE"])
 STEPS = 8
 torch.manual_seed(0)
 ROWS = [{"input_ids": torch.randn(3), "labels": row % 2} for row in range(2 * RANKS * (4 * ACCUMULATION - 1))]
+shifts = iter(range(1000))
 
 
 class Net(torch.nn.Module):
@@ -80,6 +81,10 @@ class Trainer(transformers.Trainer):
             factor *= 1e-3 if self.state.global_step % 2 else 1
         else:
             factor = factor * hooks.decay + hooks.count % 3
+        if case == "iterator":
+            factor = factor + next(shifts) / 10
+        if case == "file":  # state that no comparison of variables finds
+            factor = factor + os.path.getsize(f"hooks of {case} in {os.getpid()}") / 1000
         if case == "gathers":
             factor = factor + self.accelerator.gather(inputs["input_ids"]).max()
         return super().compute_loss(model, inputs, *rest, **more) * factor

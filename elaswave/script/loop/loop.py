@@ -749,7 +749,7 @@ class Loop:
     def must_prove(self) -> bool:
         """Whether the next batch is computed twice to compare its gradients, as the determinism check ("proof")."""
         is_open = not (self.gradients.is_proven or self.ranks.are_own or self.ranks.repetitions.defers_proof)
-        return self.are_kernels_exact and is_open and len(self.workers.ids) > 1
+        return self.are_kernels_exact and is_open and (len(self.workers.ids) > 1 or self.ranks.repetitions.owes_proof)
 
     @property
     def are_kernels_exact(self) -> bool:

@@ -1,6 +1,6 @@
 """Spares an unedited script of the Trainer or Lightning the repeated batches that torchrun doesn't have."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import torch
@@ -25,6 +25,8 @@ class Repetitions:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._proving_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
+        self.owes_proof = False  # it was deferred, so even a lone survivor makes it
+        self._have_iterators_moved: Callable[[], bool] = bool
 
     @property
     def are_avoided(self) -> bool:
@@ -45,6 +47,17 @@ class Repetitions:
     def defers_proof(self) -> bool:
         """Whether the determinism check waits until a batch has to be repeated or taken over."""
         return self.are_avoided and self._proving_ids != self._loop.workers.ids
+
+    def begin_pass(self, step: int) -> None:
+        """Note whether the determinism check is deferred. If it was due, watch the script's iterators in its place."""
+        loop = self._loop
+        is_deferred = self.defers_proof
+        self.owes_proof = (self.owes_proof or is_deferred) and not loop.gradients.is_proven
+        self._have_iterators_moved = loop.script.watch_iterators() if is_deferred and step.bit_count() == 1 else bool
+
+    def report(self) -> bool:
+        """Return whether this worker's batches have changed variables or advanced an iterator; see `learn`."""
+        return self._loop.ranks.framework.have_batches_changed_variables() or self._have_iterators_moved()
 
     def ask_for_proof(self) -> None:
         """Stop deferring the determinism check. All workers call this."""

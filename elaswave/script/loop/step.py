@@ -245,6 +245,7 @@ class Step(SharedBatches):
         self._has_handed_out = False
         loop.script.begin_pass(loop.collectives.row_size)
         loop.ranks.framework.begin_pass()
+        loop.ranks.repetitions.begin_pass(self.number)
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
         loop.comparison.begin()
@@ -480,6 +481,7 @@ class Step(SharedBatches):
         loop = self._loop
         watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
         loop.gradients.is_first_of_proof = True
+        self._begin_batch()  # or it would log into the results of the batch before
         try:
             yield from self._hand_out(number, batch, watcher)
         finally:
@@ -739,9 +741,7 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
     if loop.ranks.framework.is_on:
         side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
-        side_reports.append(
-            SideReport(loop.ranks.framework.have_batches_changed_variables, loop.ranks.repetitions.learn)
-        )
+        side_reports.append(SideReport(loop.ranks.repetitions.report, loop.ranks.repetitions.learn))
     if loop.ranks.size > 1:
         side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
     if stream := loop.batches.stream:

@@ -173,6 +173,12 @@ class Script:
         undo = self._snapshot()
         return list if undo is None else undo.other_values
 
+    def watch_iterators(self) -> Callable[[], bool]:
+        """Return a function that tells whether an iterator of the script has advanced since this call."""
+        held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
+        positions = [(iterator, position_of(iterator)) for _, iterator in held]
+        return lambda: any(position_of(iterator) != position for iterator, position in positions)
+
     def hides(self, number: int) -> bool:
         """Return whether what the script changes while it computes batch `number` must be undone afterwards.
 
