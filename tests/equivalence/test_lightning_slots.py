@@ -48,7 +48,6 @@ def test_lightning_shares_out_the_single_batches_of_a_missing_rank(ranks, at_mos
     assert {max(counts.values()) for counts in without_checks} == {at_most}, by_step
 
 
-@pytest.mark.slow
 def test_a_collective_before_lightnings_closure_has_all_ranks(tmp_path):
     output = run(tmp_path, 3, 3, gathers=True)
     assert re.findall(r"ranks (\[.*?\]);", output) == 27 * ["[0, 1, 2]"], output

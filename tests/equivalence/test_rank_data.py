@@ -100,7 +100,6 @@ def test_a_checkpoint_has_its_model_although_the_main_worker_has_died_in_the_scr
     assert len([*tmp_path.glob("sampling/checkpoint-*/model.safetensors")]) == 2
 
 
-@pytest.mark.slow
 def test_a_single_worker_calls_a_loaders_own_iteration(job: TrainJob):
     (job.folder / "single.py").write_text(SINGLE)
     agent = job.torchrun(1, command=["single.py"], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC)
