@@ -1,6 +1,7 @@
 """Steps, recoveries, replacements and migrations cost what `counts.json` says, in counts that no load changes."""
 
 import os
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import pytest
 from support import counts
 from support.counts import Difference, differences
 from support.lazy import needs
+from test_trainer_loop import hooks_in, run
 
 from elaswave.lab.bench.miniature import Starter
 
@@ -32,6 +34,14 @@ def test_a_job_does_as_much_as_the_record_says(warm: Starter, folder: Path, case
     found = counts.differences_from_record(case, counted)
     advice = f"Calls by function are in {folder}/counts. If the change is meant, record anew: {counts.HOW_TO_RECORD}"
     assert not found, "\n".join([*map(str, found), advice])
+
+
+@needs("transformers", "transformers")
+def test_a_trainer_that_lacks_one_of_eight_ranks_shares_out_its_single_batches(tmp_path: Path) -> None:
+    run(tmp_path, 7, "substeps", ELASWAVE_WORKERS="8", ACCUMULATION="8")
+    in_step_5 = [Counter(hook for hook, step, *_ in hooks if step == 4) for hooks in hooks_in(tmp_path, "substeps")]
+    assert sorted(hooks["compute_loss"] for hooks in in_step_5) == [9] * 6 + [10]
+    assert {hooks["on_substep_end"] for hooks in in_step_5} == {7}
 
 
 @pytest.mark.parametrize(

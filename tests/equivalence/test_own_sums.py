@@ -86,12 +86,14 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(seed, tmp_path
     ("framework", "victim"),
     [("lightning", 1), *(pytest.param(name, 0, marks=pytest.mark.slow) for name, _ in KINDS[2:])],
 )
-def test_so_it_does_if_the_survivors_of_a_sharded_model_get_each_others_batches(framework, victim, tmp_path):
+def test_each_rank_of_a_sharded_model_keeps_its_own_share(framework, victim, tmp_path):
     case = {"framework": framework, "is_sharded": True, "workers": 3, "accumulation": 1, "steps": STEPS}
-    case |= {"kill": [6, "batch"], "victim": victim}
+    case |= {"kill": [STEPS + 1, "batch"], "victim": victim, "shows_shares": True}
     story = run(case, tmp_path / "killed", KILL_MARKER=str(tmp_path / "died"), ELASWAVE_SPARES="0")
     assert (tmp_path / "died").exists()
-    assert results_in(story, story) == expected_of(case), story
+    shares = {f"shares {epoch}": [2 * STEPS] * 3 for epoch in range(1, EPOCHS + 1)}
+    assert results_in(story, story) == expected_of(case) | shares, story
+    assert "the script's batches change its variables, so a few batches are computed twice" in story, story
 
 
 @pytest.mark.timeout(2 * TIMEOUT_S)

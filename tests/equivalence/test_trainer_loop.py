@@ -1,7 +1,6 @@
 """The Trainer runs its own loop: hooks come as under torchrun, and a batch sees the same on whichever worker."""
 
 import json
-from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -66,15 +65,6 @@ def test_kills_change_no_bit(healthy, kills, tmp_path):
 @pytest.mark.parametrize("workers", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_another_number_of_workers_changes_no_bit(healthy, workers, tmp_path):
     assert run(tmp_path, workers, ELASWAVE_WORKERS="2") == healthy[1]
-
-
-@pytest.mark.parametrize(("ranks", "most"), [(4, 6), pytest.param(8, 10, marks=pytest.mark.slow)])
-def test_a_job_that_lacks_a_rank_shares_out_its_single_batches(ranks, most, tmp_path):
-    run(tmp_path, ranks - 1, "substeps", ELASWAVE_WORKERS=str(ranks), ACCUMULATION=str(ranks))
-    in_step_5 = [Counter(hook for hook, step, *_ in hooks if step == 4) for hooks in hooks_in(tmp_path, "substeps")]
-    batches = [counts["compute_loss"] for counts in in_step_5]
-    assert (sum(batches), max(batches)) == (ranks * ranks, most)
-    assert {counts["on_substep_end"] for counts in in_step_5} == {ranks - 1}
 
 
 @pytest.mark.slow

@@ -74,6 +74,8 @@ class Counts:
         dist.all_gather_object(parts, [self.samples, self.seen])
         if dist.get_rank() == 0:
             show(f"samples {epoch}", sum(samples for samples, _ in parts))
+            if getattr(CASE, "shows_shares", False):
+                show(f"shares {epoch}", [samples for samples, _ in parts])
             show(f"seen {epoch}", sorted(number for _, seen in parts for number in seen))
         self.reset()
 

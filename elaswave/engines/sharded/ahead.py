@@ -105,9 +105,8 @@ class RunAhead:
         is_saved = self._member.checkpoints.is_due(step.number) or loop.files.are_due
         has_exported = bool(self._engine.whole_tensors.receivers)
         has_done_more = self.must_wait or has_exported or loop.workers.agreements != self._expected_agreements
-        needs_same_ranks = loop.once.is_used or loop.ranks.framework.are_summed_in_epoch
         is_recovering = self.pending is not None or self._recomputation is not None
-        if is_last or is_saved or has_done_more or is_recovering or needs_same_ranks:
+        if is_last or is_saved or has_done_more or is_recovering or loop.once.is_used:
             return False
         return not loop.inspector.has_iterators_around_steps()
 

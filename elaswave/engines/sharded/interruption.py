@@ -66,7 +66,7 @@ class Interruption:
             return not engine.abandon_step()
         if self._shards.has_changed(state) or engine.unkept.find(state.tensors):
             return not engine.abandon_step()
-        if loop.ranks.framework.has_counted_in_pass():  # of invalid values, and other workers may get these batches
+        if loop.ranks.batch_changes.has_changed_in_pass():  # by invalid values, and others may get these batches
             return not engine.abandon_step()
         assert loop.present_step is not None
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed

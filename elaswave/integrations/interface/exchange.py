@@ -154,7 +154,6 @@ def in_training(
     if loop.is_catching_up:
         return None
     check_storable(call, value)
-    ranks.framework.note_collective()
     if ranks.are_several and loop.is_in_step:
         ranks.snapshots.sample_at(call)
 

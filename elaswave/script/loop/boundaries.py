@@ -244,7 +244,8 @@ class Boundaries:
         )  # they are put forward behind that step
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
-        is_hurried = loop.engine.is_repeating_step and not (awaits_main or loop.ranks.sharded.size)
+        needs_ranks = awaits_main or loop.ranks.sharded.size or loop.ranks.takeover.awaits_ranks
+        is_hurried = loop.engine.is_repeating_step and not needs_ranks
         are_ready = not is_hurried and loop.admission.are_all_ready()
         own_report = [
             is_hurried,
@@ -256,7 +257,7 @@ class Boundaries:
             loop.ranks.sharded.report() if has_own_values else None,
             snapshots is not None and loop.ranks.has_evaluated,
             loop.status.main_id == workers.own_id and changed_values,
-            loop.ranks.framework.must_settle,
+            loop.ranks.takeover.report(),
             loop.ranks.steering.finding,
         ]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
@@ -274,7 +275,7 @@ class Boundaries:
         if has_own_values:
             loop.ranks.sharded.review(of_sharded)
         if any(unsettled):
-            loop.ranks.framework.settle()
+            loop.ranks.takeover.settle()
         loop.rechecks.is_hurried = any(hurried)
         if any(hurried):
             self._member.agreed_epoch = self._member.entered_epoch
@@ -343,29 +344,32 @@ class Boundaries:
             if obstacle := loop.ranks.steering.obstacle:
                 loop.ranks.end_without(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.obstacle is None
-            if (goes_on or loop.ranks.framework.are_needed) and self._workers.is_first:
+            if (goes_on or loop.ranks.takeover.awaits_ranks) and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
-            loop.ranks.framework.give_up()
+            loop.ranks.takeover.awaits_ranks = False
         loop.waiting.end()
         return False
 
     def _why_ranks_are_needed(self) -> str:
         """Return why the job must wait here for missing ranks; empty if it needn't.
 
-        A framework's survivors take over at once, but the script may count on all ranks after its last step.
+        A framework's survivors go on without a rank, unless the script may count on it.
         """
         loop = self._loop
         if not self.lacks_ranks:
             return ""
         if self.is_between_steps and loop.ranks.sharded.are_awaited:
             return "the script's loop needs all ranks"
-        if loop.engine.is_repeating_step or loop.assignment.partners > 1:
+        if loop.assignment.partners > 1 or loop.status.is_recomputing or self._member.step >= loop.epochs.last_step:
+            return ""
+        if loop.ranks.takeover.awaits_ranks:
+            return "each rank of the script has variables of its own"
+        if loop.engine.is_repeating_step:
             return ""
         if loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
-        is_steered = loop.ranks.framework.is_on and loop.ranks.steering.obstacle
-        is_needed = self._member.step < loop.epochs.last_step and (loop.ranks.framework.are_needed or is_steered)
-        return "the script may sum the variables of all ranks next" if is_needed else ""
+        is_steered = loop.ranks.takeover.is_on and loop.ranks.steering.obstacle
+        return "the script may sum the variables of all ranks next" if is_steered else ""
 
     @property
     def is_replacement_coming(self) -> bool:

@@ -17,7 +17,7 @@ from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighb
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.loop.variable_samples import VariableSamples
-from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.changes import add_outermost, format_paths
 from elaswave.script.variables.own_values import Capture, RankValues, values_of
 from elaswave.state import states
 
@@ -84,6 +84,8 @@ class RankSnapshots:
         results: the results of the collectives outside of batches since then; None if they were too large to be kept.
         norms: the norms that the framework's clipping has returned since then, each with its call site.
         differing: paths in which this rank and a neighbour have ever differed.
+        differing_on_all: the outermost of those paths that both have changed, each in its own way.
+        held: the neighbours' variables at the safe point, by rank.
         for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
     """
 
@@ -97,8 +99,9 @@ class RankSnapshots:
         self._results_bytes = 0
         self.norms: list[tuple[str, Any]] = []
         self.differing = set[str]()
+        self.differing_on_all = set[str]()
         self.for_checkpoint: dict[int, torch.Tensor] = {}
-        self._held: dict[int, RankValues] = {}  # by rank
+        self.held: dict[int, RankValues] = {}
         self._pending: Pending | None = None
         self._members: list[int] = []  # the beginning of serials, as long as the members stay the same
         self._count = 0
@@ -160,11 +163,14 @@ class RankSnapshots:
         return row_for(note, len(loop.workers.ids))
 
     def receive(self, rows: Sequence[Row]) -> None:
-        """Receive the neighbours' notes, after all ranks have offered theirs. Collective; raises PeerLost.
+        """Receive the neighbours' notes, if all ranks have offered theirs. Collective; raises PeerLost.
 
         `commit` follows once all are known to have them.
         """
         pending = self._pending
+        if not all(rows):
+            self._pending = None
+            return
         assert pending is not None
         large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
@@ -176,24 +182,23 @@ class RankSnapshots:
         """
         loop = self._loop
         workers = loop.workers
-        members = [loop.member.entered_epoch, len(workers.ids)]
+        members = self._present_members
         if members != self._members:
             self._members = members
             self._count = 0
             self._samples.restart()
             self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
-        return self.point is not None and self.point.serial[:-1] == members
+        return self.has_same_members
 
     def settle_meeting(self, rows: Sequence[Row]) -> bool:
         """Receive and commit the variables that the ranks have offered in `rows`; return False if some rank could not.
 
         On success this place is the safe point, from which a replacement goes on. Collective; raises PeerLost.
         """
-        if not all(rows):
-            self._pending = None
-            return False
         self.receive(rows)
+        if not all(rows):
+            return False
         if not all(type(row) is str for row in rows):
             self._loop.workers.group.barrier()  # `settle` can pass on only the notes in rows
         self.commit()
@@ -205,29 +210,68 @@ class RankSnapshots:
         This updates the copies of the neighbours' variables, and clears the logged results. Call it once all ranks have
         come there and have left their values.
         """
-        pending = self._pending
-        self._pending = None
-        if pending is None or not pending.rows:
+        if not self.commit_variables():
             return
-        self.point = pending.point
-        self._rows = pending.rows
         self._before_update = None
         self.results = []
         self._results_bytes = 0
         self.norms = []
         self.schedules.note()
+        self.name_too_large(self._own.committed.left_out)
+
+    def commit_variables(self, *, compares: bool = True) -> bool:
+        """Apply the last exchange to this rank's and the neighbours' variables; return False if there was none.
+
+        With `compares`, this also learns in which of the changed paths the ranks differ.
+        """
+        pending = self._pending
+        self._pending = None
+        if pending is None or not pending.rows:
+            return False
+        self.point = pending.point
+        self._rows = pending.rows
         self._own.commit(pending.capture)
-        self._held = {rank: self._held.get(rank) or RankValues() for rank in pending.ranks}
+        self.held = {rank: self.held.get(rank) or RankValues() for rank in pending.ranks}
         notes = pending.ring.notes_in(pending.rows, pending.large_notes)
-        for held, note in zip(self._held.values(), notes, strict=True):
-            paths = {*pending.capture.changes}
+        for held, note in zip(self.held.values(), notes, strict=True):
             samples, changes = parts_of(note)
-            paths.update(*map(held.apply, filter(None, parts_of(changes))))
-            self.differing |= self._own.committed.differing(held, paths - self.differing)
+            paths = set[str]().union(*map(held.apply, filter(None, parts_of(changes))))
+            if compares:
+                self._compare(pending.capture, held, paths)
             if samples:
                 self.differing |= self._samples.differing(samples)
         self._samples.clear()
-        self.name_too_large(pending.capture.left_out)
+        return True
+
+    def _compare(self, capture: Capture, held: RankValues, changed_there: set[str]) -> None:
+        """Record where this rank and a neighbour differ, among the paths that either has changed."""
+        differing = self._own.committed.differing(held, {*capture.changes, *changed_there} - self.differing_on_all)
+        if differing:
+            self.differing |= differing
+            of_both = differing.intersection(changed_there, capture.paths)
+            add_outermost(self.differing_on_all, filter(held.records.__contains__, of_both))
+
+    def renew(self) -> None:
+        """Make this place a safe point with all variables, also if the workers' last ones differ. Collective.
+
+        Nothing is compared, as a new worker has no record of a value that has returned to its first one.
+        """
+        loop = self._loop
+        self.forget()
+        capture = self.capture(is_limited=False)
+        with loop.replay.unrecorded():
+            finish_reads(capture.pending_reads(), loop.member.mesh.read)
+        self.receive(loop.workers.gather("leaves its variables", self.offer(Meeting.BETWEEN_STEPS, capture)))
+        self.commit_variables(compares=False)
+
+    @property
+    def has_same_members(self) -> bool:
+        """Whether the last safe point was made in the present view, and by its present workers."""
+        return self.point is not None and self.point.serial[:-1] == self._present_members
+
+    @property
+    def _present_members(self) -> list[int]:
+        return [self._loop.member.entered_epoch, len(self._loop.workers.ids)]
 
     def name_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
@@ -289,7 +333,7 @@ class RankSnapshots:
 
     def _encoded(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours at the safe point, by rank."""
-        held = {rank: values.encode() for rank, values in self._held.items()}
+        held = {rank: values.encode() for rank, values in self.held.items()}
         return held | {self._loop.ranks.own: self._own.committed.encode()}
 
     @property
@@ -309,7 +353,7 @@ class RankSnapshots:
         """
         present = self._present_values(self.capture())
         alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
-        held = {rank: values_of(values.encode()) for rank, values in self._held.items()}
+        held = {rank: values_of(values.encode()) for rank, values in self.held.items()}
         for values in held.values():
             values.records |= alike
         return {rank: values.encode() for rank, values in (held | {self._loop.ranks.own: present}).items()}
@@ -332,7 +376,7 @@ class RankSnapshots:
 
         This worker was `own_rank` there.
         """
-        known = self._held | {own_rank: self._own.committed}
+        known = self.held | {own_rank: self._own.committed}
         return {rank: as_tensor(values.encode()) for rank, values in known.items() if rank in wanted}
 
     def changed_paths(self) -> set[str]:
@@ -350,7 +394,7 @@ class RankSnapshots:
         now = self.capture()
         capture = self._before_update or now
         own_row = {
-            "held": {rank: as_tensor(self._held[rank].encode()) for rank in ranks if rank in self._held},
+            "held": {rank: as_tensor(self.held[rank].encode()) for rank in ranks if rank in self.held},
             "differing": sorted(self.differing),
             "before_update": as_tensor(self._present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
         }
@@ -393,7 +437,7 @@ class RankSnapshots:
         self._members = []
         group = self._loop.workers.group
         notes = group.exchange_notes(self._own.committed.encode(), self._ring.receivers, self._ring.senders)
-        self._held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}
+        self.held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 

@@ -18,15 +18,18 @@ from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
-from elaswave.script.loop.framework_ranks import FrameworkRanks
+from elaswave.script.loop.batch_changes import BatchChanges
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.rank_snapshots import RankSnapshots
+from elaswave.script.loop.neighbour_notes import Row
+from elaswave.script.loop.rank_snapshots import Meeting, RankSnapshots
 from elaswave.script.loop.repetitions import Repetitions
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step_copies import StepCopies
 from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.loop.takeover import Takeover
 from elaswave.script.replay.rank_catch_up import RankCatchUp
+from elaswave.script.variables.own_values import Capture
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -72,7 +75,8 @@ class Ranks:
         self.snapshots = RankSnapshots(loop)
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop)
-        self.framework = FrameworkRanks(loop)
+        self.takeover = Takeover(loop)
+        self.batch_changes = BatchChanges(loop)
         self.repetitions = Repetitions(loop)
         self.steering = Steering(loop)
         self.step_copies = StepCopies(loop)
@@ -126,7 +130,7 @@ class Ranks:
         if self.sharded.size:
             return self._loop.workers.ids.index(worker_id)
         view = self._loop.member.view
-        return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 else 0
+        return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 or self.takeover.is_on else 0
 
     def _swapped(self, rank: int) -> int:
         """Convert a rank of the view to the script's rank, or back.
@@ -206,7 +210,7 @@ class Ranks:
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
-        elif self.framework.is_on:
+        elif self.takeover.is_on:
             self._loop.script.own_values.begin()
         if not size:
             self._switch(None)
@@ -290,6 +294,24 @@ class Ranks:
         """Record that an evaluation begins, of which each rank does its own part."""
         self.has_evaluated = True
         self.catch_up.before_evaluation()
+
+    # -- the safe point of a reduction -------------------------------------------------------------------------
+
+    def capture_for_reduction(self) -> Capture | None:
+        """Capture this rank's variables behind its batches, if they travel with the reports of the pass."""
+        return self.snapshots.capture() if self.are_several or self.takeover.tracks_step else None
+
+    def offer_in_reduction(self, capture: Capture) -> Row:
+        """Return the row that carries such a capture, once its reads are finished."""
+        return self.snapshots.offer(Meeting.REDUCTION, capture) if self.size else self.takeover.offer(capture)
+
+    def commit_reduction(self, step: int) -> None:
+        """Commit the variables of a pass on which all workers have agreed."""
+        self.is_pass_void = False
+        if self.size:
+            self.snapshots.commit()
+        elif self.takeover.tracks_step:
+            self.takeover.end_pass(step)
 
     # -- collectives -------------------------------------------------------------------------------------------
 
@@ -441,7 +463,7 @@ class Ranks:
 
     def end_without(self, why: str) -> NoReturn:
         """Save and end between two steps of a sharded model or of a framework's loop; all survivors call this."""
-        self.framework.collect()
+        self.takeover.collect()
         if not self._loop.engine.computes_alone:
             self._loop.engine.end_at_snapshot(why)
         self._save_and_end(why)

@@ -17,6 +17,10 @@ RESCALED = (
     "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
     "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
 )
+CHECKS_DETERMINISM = (
+    "{cause}, so a few batches are computed twice, to check that another worker could take them over. What they count "
+    "is undone, but what they print appears twice; see docs/parity.md#batches-that-are-computed-twice"
+)
 
 
 class Repetitions:
@@ -37,7 +41,7 @@ class Repetitions:
         loop = self._loop
         if not loop.engine.computes_alone and loop.member.device != CPU:
             return False
-        if not (this_worker.is_unedited and loop.ranks.framework.is_on):
+        if not (this_worker.is_unedited and loop.ranks.takeover.is_on):
             return False
         referee = loop.rechecks.referee
         is_checked = (referee.is_asked_for and referee.share > 0) or referee.docket.newcomers_in(loop.member.step + 1)
@@ -54,10 +58,23 @@ class Repetitions:
         is_deferred = self.defers_proof
         self.owes_proof = (self.owes_proof or is_deferred) and not loop.gradients.is_proven
         self._have_iterators_moved = loop.script.watch_iterators() if is_deferred and step.bit_count() == 1 else bool
+        if this_worker.is_unedited and loop.ranks.takeover.is_on and loop.must_prove:
+            self._tell_of_check()
+
+    def _tell_of_check(self) -> None:
+        """Tell once that a healthy job repeats batches, although the user has not asked for that."""
+        loop = self._loop
+        if self.are_avoided:
+            cause = "the script's batches change its variables"
+        elif not loop.engine.computes_alone and loop.member.device != CPU:
+            cause = "the model is sharded on accelerators"
+        else:
+            return
+        loop.hints.tell_any_script("determinism check", CHECKS_DETERMINISM.format(cause=cause))
 
     def report(self) -> bool:
         """Return whether this worker's batches have changed variables or advanced an iterator; see `learn`."""
-        return self._loop.ranks.framework.have_batches_changed_variables() or self._have_iterators_moved()
+        return self._loop.ranks.batch_changes.may_be_carried() or self._have_iterators_moved()
 
     def ask_for_proof(self) -> None:
         """Stop deferring the determinism check. All workers call this."""

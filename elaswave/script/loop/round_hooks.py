@@ -63,13 +63,13 @@ class RoundHooks:
         timeline.show(timeline.round)  # a pass may have been undone
         while timeline.round < wanted:
             number = (timeline.round + 1) * self._size + loop.assignment.turn % self._size
-            loop.ranks.framework.before_hooks()
+            loop.ranks.batch_changes.before_hooks()
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
             before = loop.script.snapshot_before_hooks()
             with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
                 yield END_OF_ROUND
             timeline.add_round(before)
-        loop.ranks.framework.paths_of_hooks = timeline.paths
+        loop.ranks.batch_changes.paths_of_hooks = timeline.paths
         if timeline.round == self._last_round:
             self._gradients.clear()
 

@@ -142,10 +142,12 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
         "causes": dict(loop.inspector.causes),
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
-        "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
+        "of_first_rank": []
+        if ranks.snapshots.for_checkpoint or ranks.takeover.is_on
+        else sorted(ranks.snapshots.differing),
         "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
         "written": seal.file_history.written_paths(),
-        "framework_ranks": ranks.framework.stored(),
+        "framework_ranks": ranks.takeover.stored(),
     }
 
 
@@ -186,7 +188,7 @@ def restore_script_state(loop: "Loop") -> None:
         loop.ranks.follow_journal(None)  # the others have still to get the state
     if (paths := inherited.get("of_first_rank")) and loop.is_main:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
-    loop.ranks.framework.load(inherited.get("framework_ranks"))
+    loop.ranks.takeover.load(inherited.get("framework_ranks"))
     size, of_ranks = inherited.get("ranks") or (0, {})
     if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
         loop.ranks.snapshots.for_checkpoint = _by_view_rank(loop, of_ranks) if size == loop.ranks.size else of_ranks

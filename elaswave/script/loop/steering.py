@@ -113,7 +113,7 @@ class Steering:
             self._behind_training = site
             return ""
         self.finding = self.finding or str(site)
-        cannot_wait = loop.ranks.framework.is_on and loop.boundaries.is_replacement_coming
+        cannot_wait = loop.ranks.takeover.is_on and loop.boundaries.is_replacement_coming
         if loop.boundaries.lacks_ranks and not cannot_wait:
             raise self._refusal(site)
         return WEIGHTS_MAY_DIFFER.format(steers=site)

@@ -23,7 +23,6 @@ from elaswave.script.loop.batch_collectives import Place, have_all_results
 from elaswave.script.loop.buffers import FirstBatch
 from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
-from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.repetitions import RESCALED, RETAINED_MAX, RetainedGradients
 from elaswave.script.loop.round_hooks import RoundHooks
 from elaswave.script.loop.shared_batches import (
@@ -244,7 +243,7 @@ class Step(SharedBatches):
         self.whole = False
         self._has_handed_out = False
         loop.script.begin_pass(loop.collectives.row_size)
-        loop.ranks.framework.begin_pass()
+        loop.ranks.batch_changes.begin_pass()
         loop.ranks.repetitions.begin_pass(self.number)
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
@@ -334,10 +333,10 @@ class Step(SharedBatches):
                 return
             number = loop.assignment.current
             yield from self._round_hooks.before(number, is_last=is_last) if self._round_hooks else ()
-            loop.ranks.framework.before_batch()
+            loop.ranks.batch_changes.before_batch()
             sums.prepare_batch()
             batch = self._load(number)
-            is_hidden = loop.script.hides(number) or loop.ranks.framework.is_batch_counted_already
+            is_hidden = loop.script.hides(number) or loop.ranks.takeover.is_batch_counted_already
             is_proof = loop.must_prove and not self._rank_gradients.has_begun
             hides_proof = is_proof and is_hidden and bool(loop.ranks.size)  # the script has seen it as a real rank
             if hides_proof:
@@ -558,9 +557,7 @@ class Step(SharedBatches):
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
-        loop.ranks.snapshots.commit()
-        loop.ranks.framework.commit(self.number)
-        loop.ranks.is_pass_void = False
+        loop.ranks.commit_reduction(self.number)
         sums.set_gradients(summaries["touched"], largest)
         self._sparse.make_sparse(used_rows)
         self.has_finite_gradients = math.inf not in largest
@@ -576,10 +573,9 @@ class Step(SharedBatches):
         loop = self._loop
         overlaps = loop.engine.computes_alone
         overlapped_divisor = sums.overlap_remaining(self._collectives(sums)) if overlaps else None
-        capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
+        capture = loop.ranks.capture_for_reduction()
         pending_reads = [
             *(capture.pending_reads() if capture else ()),
-            *loop.ranks.framework.pending_reads(),
             *pending_logs(loop.assignment.done),
             *sums.pending_reads(),
             *loop.buffers.pending_reads(),
@@ -602,8 +598,8 @@ class Step(SharedBatches):
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
             "collectives": loop.collectives.report(),
+            "variables": capture and loop.ranks.offer_in_reduction(capture),
             "side": [side_report.make() for side_report in side_reports],
-            "variables": capture and loop.ranks.snapshots.offer(Meeting.REDUCTION, capture),
         }
         loop.member.reach(StepPart.REDUCE)
         activity = f"has computed its batches of step {self.number} (pass {self.passes})"
@@ -739,8 +735,8 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
     ]
     if this_worker.is_unedited:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
-    if loop.ranks.framework.is_on:
-        side_reports.append(SideReport(loop.ranks.framework.report, loop.ranks.framework.learn))
+    if loop.ranks.takeover.is_on:
+        side_reports.append(SideReport(loop.ranks.batch_changes.report, loop.ranks.batch_changes.learn))
         side_reports.append(SideReport(loop.ranks.repetitions.report, loop.ranks.repetitions.learn))
     if loop.ranks.size > 1:
         side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))

@@ -89,6 +89,28 @@ def holders_of(path: str) -> list[str]:
     return [path, *(path[:stop] for stop, character in enumerate(path) if character in ".[")]
 
 
+def within(paths: Iterable[str], holders: Collection[str]) -> list[str]:
+    """Return the paths that are among the holders, or lead through one."""
+    return [path for path in paths if any(holder in holders for holder in holders_of(path))]
+
+
+def add_outermost(holders: set[str], paths: Iterable[str]) -> None:
+    """Add the paths to `holders`, except those that lead through a holder.
+
+    The set would grow otherwise, as a list of tensors has a new path in each step.
+    """
+    for path in sorted({*paths} - holders, key=len):
+        if holders.isdisjoint(holders_of(path)):
+            holders.add(path)
+
+
+def outermost(paths: Iterable[str]) -> list[str]:
+    """Return the paths that lead through none of the others, sorted."""
+    holders = set[str]()
+    add_outermost(holders, paths)
+    return sorted(holders)
+
+
 def format_paths(paths: Iterable[str]) -> str:
     names = [*dict.fromkeys(map(objects.readable, paths))]
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
