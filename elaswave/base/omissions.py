@@ -8,7 +8,12 @@ from elaswave.base.log import worker_log
 from elaswave.errors import ElasWaveError
 
 TOLD_MAX = 20
-BOOKKEEPING = ("elaswave.script.variables.", "elaswave.script.replay.inspection", "elaswave.script.loop.admission")
+BOOKKEEPING = (
+    "elaswave.script.variables.",
+    "elaswave.script.replay.inspection",
+    "elaswave.script.loop.admission",
+    "elaswave.script.legacy.older_checkpoints",
+)
 """Name prefixes of the modules whose work only serves a recovery, so that no script would fail there without the
 job."""
 

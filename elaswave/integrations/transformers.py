@@ -44,7 +44,6 @@ from elaswave.integrations.trainer.model_parallel import check_early_evaluation,
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
-from elaswave.integrations.trainer.step_size import keep_step_size
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned, without_gather_of_loss
 from elaswave.integrations.trainer.stock_loop import StockStep, stock_function_of
 from elaswave.integrations.training_arguments import TrainingArguments
@@ -52,6 +51,7 @@ from elaswave.integrations.trl import rollouts
 from elaswave.integrations.trl.evaluation import generation_of
 from elaswave.job import Job
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.legacy.trainer_step_size import keep_step_size
 from elaswave.script.loop.step import Step
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
@@ -246,8 +246,7 @@ class Elastic(_AnyTrainer):
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = saved.get("workers", self.__workers)
         self.__scales.workers = self.__workers
-        with world.alone():
-            self.__scales.step_size = keep_step_size(self, resume_from_checkpoint, saved)
+        self.__scales.step_size = keep_step_size(self, resume_from_checkpoint, saved, world)
         launched.show_size(self.__workers)
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
@@ -326,6 +325,7 @@ class Elastic(_AnyTrainer):
         self.__data.seed_sampler(self.args)
         corrections = self.__data.corrections(self.args, self.__scales.step_size)
         runtime.follow_framework(
+            self.__data.loop_kind(self.args),
             corrections,
             after_handover=self.__progress.resume,
             held=(self, self.model, *self.callback_handler.callbacks),

@@ -59,6 +59,7 @@ from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import SideReport, Step
 from elaswave.state import states
@@ -350,7 +351,7 @@ class ShardedEngine(LoopEngine):
         if loop.status.step_is_abandoned:
             can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
             # what a framework has counted in this step is not put back, and a standby would take it over
-            with self.swap.possible_in(step if can_repeat and not loop.inspector.follows_framework else None):
+            with self.swap.possible_in(step if can_repeat and loop.kind.driver is not Driver.FRAMEWORK else None):
                 self.interruption.recover_behind_step()
             if self.member.step != step.number:
                 if was_left:  # the script has left its loop, and won't take the step again

@@ -12,6 +12,7 @@ from elaswave.engines.sharded.fsdp.dtensors import own_rows
 from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory
 from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import is_of_script
 from elaswave.script.variables.undo import COPIED_MAX, is_plain
@@ -76,7 +77,12 @@ class ScriptTensors:
         written = [path for path in lasting if path not in replaced and before[path].version != tensors[path]._version]
         of_shards = [path for path in lasting if tensors[path].shape in self._shard_shapes]
         averages = [path for path in of_shards if path in written or path in replaced]
-        if averages and self._engine.grid.shards > 1 and loop.inspector.follows_framework and this_worker.may_fall_back:
+        if (
+            averages
+            and self._engine.grid.shards > 1
+            and loop.kind.driver is Driver.FRAMEWORK
+            and this_worker.may_fall_back
+        ):
             raise NotElastic("a tensor", format_paths(averages[:1]), *OF_SHARD)
         if of_shards:
             loop.hints.tell_any_script(
@@ -85,7 +91,7 @@ class ScriptTensors:
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
             loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))
         changed = [path for path in (*written, *sorted(replaced)) if tensors[path].ndim]
-        if changed and loop.inspector.follows_framework and self._engine.save_together is not None:
+        if changed and loop.kind.driver is Driver.FRAMEWORK and self._engine.save_together is not None:
             loop.hints.tell_any_script("not saved", NOT_SAVED.format(names=format_paths(changed[:NAMES_MAX])))
 
     def _tensors(self) -> Iterator[tuple[str, torch.Tensor]]:

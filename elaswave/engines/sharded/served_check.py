@@ -18,6 +18,7 @@ from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.engines.sharded.whole_tensors import Gather
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
+from elaswave.script.loop.kind import Driver
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ class ServedCheck:
         """
         engine = self._engine
         loop = self._loop
-        has_framework = loop.inspector.follows_framework or loop.ranks.sharded.size or loop.collectives.size
+        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.size
         counts_first = loop.present_step is not None and loop.present_step._count_of is not None
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
         return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)

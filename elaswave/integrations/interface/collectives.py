@@ -15,7 +15,7 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections
 from elaswave.script.loop.main_tasks import main_tasks
 
 if TYPE_CHECKING:

@@ -17,11 +17,12 @@ from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.data.seeds import BEFORE_BATCHES
 from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
+from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints import marks_for_shapes
-from elaswave.script.loop.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.loop.idle import as_in_batch, batches_of
+from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.loop import Loop
-from elaswave.script.loop.older_runs import planned_steps
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, go_on, position_for_framework
 from elaswave.script.loop.round_hooks import END_OF_ROUND, RoundHooks
@@ -68,6 +69,7 @@ class Runtime:
 
     def follow_framework(
         self,
+        kind: LoopKind,
         corrections: Corrections,
         *,
         after_handover: Callable[[], None],
@@ -81,6 +83,7 @@ class Runtime:
         """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
 
         Args:
+            kind: the loop's world size, and the rules for its data.
             corrections: the rules that differ from earlier releases, and what a resumed run of those is told.
             after_handover: called in the main worker's successor, when it has loaded the state within a step.
             held: objects that the framework calls, such as callbacks. Instances of the script's classes count as
@@ -92,6 +95,7 @@ class Runtime:
             ranks_in_round: the number of ranks with different batches, if steps may `pause_between_rounds`.
         """
         loop = self._loop
+        loop.kind = kind
         loop.corrections = corrections
         loop.after_handover = after_handover
         loop.assignment.ranks_in_round = ranks_in_round

@@ -11,10 +11,11 @@ from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetR
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
-from elaswave.integrations.interface.step_size import LoopLimits
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
 from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.loop.corrections import Corrections
+from elaswave.script.legacy.corrections import Corrections
+from elaswave.script.legacy.step_size import LoopLimits
+from elaswave.script.loop.kind import Driver, LoopKind
 
 SHUFFLING_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 COUNTS_BATCHES = "limit_train_batches and val_check_interval count a worker's batches, not steps"
@@ -98,7 +99,7 @@ class Epoch:
         is_in_order = type(self._loader.sampler) not in SHUFFLING_SAMPLERS
         return is_distributed and has_sampler and is_in_order and not self._trainer.overfit_batches
 
-    def corrections(self, size_changes: Sequence[str], *, loads_by_rank: bool) -> Corrections:
+    def corrections(self, size_changes: Sequence[str]) -> Corrections:
         """Return the rules for this data that differ from earlier releases, with the notices for a resumed run."""
         has_short_step = not self.is_stream and bool((self._rounds or 0) % self._accumulate)
         limit = self._trainer.limit_train_batches
@@ -109,18 +110,24 @@ class Epoch:
             data_parallel.DROPS_ROUND: self._drop_limit is not None,
             data_parallel.SHORT_STEP: has_short_step,
         }
-        reordered = partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None
         validates = bool(launched.unedited_script) and self._trainer.enable_validation
         return Corrections(
+            changes=[change for change in applies if applies[change]],
+            world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
+            evaluates=validates,
+            validates=validates,
+        )
+
+    def loop_kind(self, *, loads_by_rank: bool) -> LoopKind:
+        """Return the description of Lightning's loop over this data."""
+        return LoopKind(
+            driver=Driver.FRAMEWORK,
+            world_size=self._workers,
+            data_ranks=self._workers,
             loader=self._loader,
             # Lightning leaves that to the script's hooks, which can't tell where a pass over a stream begins here
             dataset_epoch=(lambda epoch: epoch) if self.is_stream else None,
-            changes=[change for change in applies if applies[change]],
-            world_changes=[*data_parallel.world_changes(self._workers), *size_changes],
-            workers=self._workers,
-            evaluates=validates,
-            validates=validates,
-            reordered=reordered,
+            reordered=partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None,
             as_rank=launched.loading_as_rank,
             loads_by_rank=loads_by_rank,
         )

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import launched, step_size
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.interface.launched import role, world
@@ -61,6 +61,7 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.job import Job
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.legacy import step_size
 
 LIGHTNING_LOOPS = Patch(
     name="lightning-loops",
@@ -164,7 +165,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.__owns_job = False
         self.slots: Any = None  # the `Slots` of the Trainer that fits
         self.workers = launched.initial_workers()
-        self.step_size = step_size.StepSize(1)
+        self.step_size = step_size.StepSize(1, launched.world)
         self.loader_hook: LoaderHook | None = None  # if the training data sees its rank
         self.__limits = ExitStack()
         self.__error: BaseException | None = None
@@ -251,7 +252,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             return
         self.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # the job agrees on a stop itself
         refuse_inelastic_options(self.trainer, self.lightning_module)
-        self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches)
+        self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches, launched.world)
         self.__owns_job |= self.job is None
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
@@ -453,7 +454,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
         self.runtime.follow_framework(
-            loader.epoch.corrections(self.step_size.changes, loads_by_rank=self.loader_hook is not None),
+            loader.epoch.loop_kind(loads_by_rank=self.loader_hook is not None),
+            loader.epoch.corrections(self.step_size.changes),
             after_handover=partial(self.__after_handover, progress),
             held=(self.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),

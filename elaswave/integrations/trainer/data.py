@@ -10,11 +10,12 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
-from elaswave.integrations.interface.step_size import KEPT_SIZE
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.loop import corrections
-from elaswave.script.loop.corrections import Corrections
+from elaswave.script.legacy import corrections
+from elaswave.script.legacy.corrections import Corrections
+from elaswave.script.legacy.step_size import KEPT_SIZE
+from elaswave.script.loop.kind import Driver, LoopKind
 
 OWN_TOKENS = "average_tokens_across_devices=False averages over the tokens of each process"
 OWN_LOSS = "a loss that ignores num_items_in_batch is not weighted by tokens"
@@ -67,22 +68,29 @@ class EpochData:
         world_changes = [*data_parallel.world_changes(self._workers), *[OWN_LOSS] * (self._workers > 1)]
         if kept_size:
             world_changes.append(KEPT_SIZE.format(*kept_size))
+        return Corrections(
+            changes=changes,
+            world_changes=world_changes,
+            evaluates=args.eval_strategy != "no",
+            has_told_mode=self._workers > 1 and "sentence_transformers" in sys.modules,
+        )
+
+    def loop_kind(self, args: Any) -> LoopKind:
+        """Return the description of the Trainer's loop over this data."""
         sets_epoch = isinstance(self.loader, DataLoader) and data_parallel.accelerate_sets_epoch(
             self.loader, self.data_ranks
         )
         is_dispatched = args.accelerator_config.dispatch_batches is not False
         has_shards = not (is_dispatched or args.accelerator_config.split_batches or rank_data_of(self.loader))
-        return Corrections(
+        return LoopKind(
+            driver=Driver.FRAMEWORK,
+            world_size=self._workers,
+            data_ranks=self.data_ranks,
             loader=self.loader,
             dataset_epoch=(lambda epoch: epoch) if sets_epoch else None,
-            changes=changes,
-            world_changes=world_changes,
-            workers=self._workers,
             streams_of_ranks=data_parallel.streams_of_ranks(self.loader, self.data_ranks) if has_shards else (),
             loads_by_rank=self._loads_by_rank,
             as_rank=partial(loading_as_rank, group_size=self._workers // self.data_ranks),
-            evaluates=args.eval_strategy != "no",
-            has_told_mode=self._workers > 1 and "sentence_transformers" in sys.modules,
         )
 
 

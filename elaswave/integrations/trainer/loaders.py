@@ -21,7 +21,7 @@ from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
-from elaswave.script.data.batch_sizes import batch_size_of, with_batch_size
+from elaswave.script.data.batch_size import batch_size_of, with_batch_size
 
 PREPARATION = "_elaswave_preparation"  # the attribute of an accelerator that has its `Preparation`
 ORIGIN = "_elaswave_origin"  # the attribute of a rank's loader that has its `Origin`

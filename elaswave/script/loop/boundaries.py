@@ -16,6 +16,7 @@ from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import checkpoints, state
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import Meeting
@@ -366,7 +367,7 @@ class Boundaries:
             return "each rank of the script has variables of its own"
         if loop.engine.is_repeating_step:
             return ""
-        if loop.inspector.follows_framework and self._member.step + 1 == loop.epochs.last_step:
+        if loop.kind.driver is Driver.FRAMEWORK and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
         is_steered = loop.ranks.takeover.is_on and loop.ranks.steering.obstacle
         return "the script may sum the variables of all ranks next" if is_steered else ""
@@ -379,7 +380,7 @@ class Boundaries:
     @property
     def lacks_ranks(self) -> bool:
         """Whether the job has fewer workers than the script's world size, although it was started with enough."""
-        return len(self._workers.ids) < self._loop.corrections.workers <= launched_workers()
+        return len(self._workers.ids) < self._loop.kind.world_size <= launched_workers()
 
     def _end_script(self) -> NoReturn:
         """End the script of a worker that has left the job.
@@ -404,7 +405,7 @@ class Boundaries:
             self._until_agreed("has ended its training", self._save_last)
         except Dismissed:
             pass  # the others have finished and left already
-        if self.lacks_ranks and self._workers.is_first and self._loop.corrections.loader is not None:
+        if self.lacks_ranks and self._workers.is_first and self._loop.kind.driver is not Driver.JOB_STEPS:
             worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
         if isinstance(member.client, NodeClient):
             self.stay_for_next_training()
@@ -416,7 +417,7 @@ class Boundaries:
         """Return the ranks of the script's world that have no worker with the state, for messages."""
         assert self._member.view is not None
         present = {*map(self._member.view.rank_of, self._workers.ids)}
-        return [rank for rank in range(self._loop.corrections.workers) if rank not in present]
+        return [rank for rank in range(self._loop.kind.world_size) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:
         """Write the training's last checkpoint, and return whether no member has failed before all were done.

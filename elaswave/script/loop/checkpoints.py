@@ -28,8 +28,8 @@ from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
-from elaswave.script.loop.corrections import BY_RANK_KEY
-from elaswave.script.loop.older_runs import check_step_size
+from elaswave.script.legacy.corrections import BY_RANK_KEY
+from elaswave.script.legacy.older_runs import check_step_size
 from elaswave.script.loop.state import inherit_script_state
 from elaswave.script.replay.verification import read_reference
 from elaswave.state import states

@@ -34,6 +34,7 @@ from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
+from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY, Corrections
 from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.accumulation import UnusedGradients
 from elaswave.script.loop.admission import Admission
@@ -44,11 +45,11 @@ from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.carried_gradients import CarriedGradients
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
-from elaswave.script.loop.corrections import SET_EPOCH_KEY, SHARDS_KEY, Corrections
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.kernels import Kernels
+from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
@@ -98,7 +99,8 @@ class Loop:
         older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
             unknown.
         after_handover: called in the main worker's successor, when it has loaded the state in the midst of a step.
-        corrections: the framework's rules for the loop; an adapter sets them before each of its loops.
+        kind: what kind of loop runs; an adapter sets it before each of its loops.
+        corrections: how that loop's rules differ from those of earlier releases.
         has_zero: the script has asked its framework for ZeRO.
         checkpoint_state: the state in the checkpoint that an initial worker has read, until the loop that it belongs to
             has begun.
@@ -169,6 +171,7 @@ class Loop:
         self.checkpoint_state: Mapping[str, Any] | None = None
         self.inherited_script_state: Mapping[str, Any] = {}
         self.after_handover: Callable[[], None] = lambda: None
+        self.kind = LoopKind()
         self.corrections = Corrections()
         self.has_zero = False
         self.compared_data = ""  # a digest of the first loop's, which all workers must have
@@ -442,19 +445,19 @@ class Loop:
         self.kernels.begin_loop()
         is_of_ranks = rank_data_of(loader) is not None
         self.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
-        as_rank = self.corrections.as_rank if loader is self.corrections.loader else nullcontext
+        as_rank = self.kind.as_rank if loader is self.kind.loader else nullcontext
         self.batches = (RankBatches if is_of_ranks else Batches)(
             loader,
             self.data_seed,
             self._coming_batches,
             request.batches_per_step,
             ends_with_data=request.steps is None,
-            keeps_loader_order=loader is self.corrections.loader,
+            keeps_loader_order=loader is self.kind.loader,
             reordered=self._reordered_loader,
             dataset_epoch=self._dataset_epoch,
             streams_of_ranks=self._streams_of_ranks,
             as_rank=as_rank,
-            stream_as_rank=as_rank if self.corrections.loads_by_rank else nullcontext,
+            stream_as_rank=as_rank if self.kind.loads_by_rank else nullcontext,
         )
         bookmark.attach(loader, partial(position_for_script, self))
         kept = self.kept
@@ -462,7 +465,7 @@ class Loop:
         self.comparison.begin_loop(self.buffers)
         self.unused_gradients.begin_loop()
         self.kept.begin_loop()
-        self.ranks.begin_loop(self.corrections.ranks if loader is self.corrections.loader else 0)
+        self.ranks.begin_loop(self.kind if loader is self.kind.loader else LoopKind())
         self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
         variables = {"kept": self.kept.given} if self.script.is_explicit else script_variables()
         self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
@@ -778,22 +781,22 @@ class Loop:
 
     def _reordered_loader(self, epoch: int) -> Any | None:
         """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
-        reordered = self.corrections.reordered
+        reordered = self.kind.reordered
         return reordered(self.data_seed) if reordered and epoch >= self.cursor.first_corrected_epoch else None
 
     def _streams_of_ranks(self, epoch: int) -> Sequence[Any]:
         """Return the part of the stream that each rank reads in an epoch; none if they take turns in all of it."""
-        applies = self.batches.loader is self.corrections.loader and epoch >= self.cursor.first_epoch_by_shards
-        return self.corrections.streams_of_ranks if applies else ()
+        applies = self.batches.loader is self.kind.loader and epoch >= self.cursor.first_epoch_by_shards
+        return self.kind.streams_of_ranks if applies else ()
 
     def _dataset_epoch(self, epoch: int) -> int | None:
         """Return what the data set's `set_epoch` gets for an epoch, or None for no call; see `Batches`.
 
         In a loop of the script's own, only a stream is told its pass, which the script can't see.
         """
-        corrections = self.corrections
-        if self.batches.loader is corrections.loader and epoch >= self.cursor.first_set_epoch:
-            return None if corrections.dataset_epoch is None else corrections.dataset_epoch(epoch)
+        kind = self.kind
+        if self.batches.loader is kind.loader and epoch >= self.cursor.first_set_epoch:
+            return None if kind.dataset_epoch is None else kind.dataset_epoch(epoch)
         return epoch if self.batches.stream else None
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.launch.unedited import start_seed
 from elaswave.script.data import bookmark
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections
 from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "seed": loop.cursor.seed,
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
         **corrections.marks(*loop.cursor.first_epochs),
-        **loop.corrections.data_marks,
+        **corrections.data_marks(loop.kind),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
     }

@@ -19,6 +19,7 @@ from elaswave.core.ending import exit_status, let_leave
 from elaswave.errors import ConfigError, LaunchError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.batch_changes import BatchChanges
+from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import Meeting, RankSnapshots
@@ -203,10 +204,11 @@ class Ranks:
 
     # -- real or imitated --------------------------------------------------------------------------------------
 
-    def begin_loop(self, size: int) -> None:
-        """Prepare for a loop whose batches belong to `size` ranks (0: to none), and track the ranks' variables."""
-        self.size = size
-        self.sharded.begin_loop()
+    def begin_loop(self, kind: LoopKind) -> None:
+        """Prepare for a loop of this kind, and track the variables of its ranks."""
+        has_ranks = kind.driver is Driver.PREPARED_LOADER
+        self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
+        self.sharded.begin_loop(kind.world_size if has_ranks else 0)
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()

@@ -45,7 +45,7 @@ class Repetitions:
             return False
         referee = loop.rechecks.referee
         is_checked = (referee.is_asked_for and referee.share > 0) or referee.docket.newcomers_in(loop.member.step + 1)
-        return len(loop.workers.ids) == loop.corrections.workers and not is_checked
+        return len(loop.workers.ids) == loop.kind.world_size and not is_checked
 
     @property
     def defers_proof(self) -> bool:

@@ -72,8 +72,8 @@ class ShardedRanks:
         self._behind_step: tuple[Step, Capture] | None = None
         self._awaited_after = -1  # a step
 
-    def begin_loop(self) -> None:
-        self._size = self._loop.corrections.workers if self._loop.script.visible_every else 0
+    def begin_loop(self, size: int) -> None:
+        self._size = size
         if self.size:
             self._loop.gradients.is_proven = False
 

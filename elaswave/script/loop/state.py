@@ -11,8 +11,9 @@ from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.launch import seal
 from elaswave.launch.worker import successor
-from elaswave.script.loop import corrections, past_faults
-from elaswave.script.loop.past_faults import Trait
+from elaswave.script.legacy import corrections, past_faults
+from elaswave.script.legacy.past_faults import Trait
+from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths, without_paths
 from elaswave.state.numerics.digests import Digests
 
@@ -42,7 +43,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "place": loop.cursor.next_batch,
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **corrections.marks(*loop.cursor.first_epochs),
-        **loop.corrections.data_marks,
+        **corrections.data_marks(loop.kind),
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
@@ -76,14 +77,14 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     """
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
-    loop.collectives.were_imitated = loop.corrections.had_imitated_collectives(saved)
+    loop.collectives.were_imitated = corrections.had_imitated_collectives(saved, has_real_ranks=bool(loop.ranks.size))
     loop.move_to(
         loop.member.step,
         first_corrected_epoch=corrections.first_corrected_epoch(saved),
         first_set_epoch=corrections.first_corrected_epoch(saved, corrections.SET_EPOCH_KEY),
         first_epoch_by_shards=corrections.first_corrected_epoch(saved, corrections.SHARDS_KEY),
     )
-    if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, has_zero=loop.has_zero)):
+    if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, loop.kind, has_zero=loop.has_zero)):
         worker_log.warning(notice)
     if loop.workers.is_first and (notice := past_faults.notice_for(corrections.revision_of(saved), _traits_of(loop))):
         worker_log.warning(notice)
@@ -91,10 +92,10 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
 
 def _traits_of(loop: "Loop") -> list[Trait]:
     """Return which kinds of run this is, to choose the corrected faults that a resumed run is warned of."""
-    has_ranks = loop.corrections.workers > 1
+    has_ranks = loop.kind.world_size > 1
     applies = {
         Trait.FRAMEWORK: has_ranks,
-        Trait.SCRIPT_LOOP: has_ranks and bool(loop.script.visible_every),
+        Trait.SCRIPT_LOOP: has_ranks and loop.kind.driver is Driver.PREPARED_LOADER,
         Trait.SHARDED: not loop.engine.computes_alone,
     }
     return [trait for trait in Trait if applies[trait]]
@@ -133,6 +134,7 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
     """Return the checkpoint's entries about the script: its journal, its variables, and those of each rank."""
     ranks = loop.ranks
     values = loop.script.stored()
+    has_each_rank = ranks.snapshots.for_checkpoint or ranks.takeover.is_on
     is_ahead = ranks.sharded.is_script_ahead
     if (ranks.is_waiting or is_ahead) and values is not None:  # the script has gone beyond the safe point
         of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}

@@ -134,7 +134,7 @@ class Steering:
             raise self._refusal(self._behind_training)
 
     def _refusal(self, site: Site) -> NotElastic:
-        remedy = RESUME_WITH_ALL.format(size=self._loop.corrections.workers, step=self._last_complete_step)
+        remedy = RESUME_WITH_ALL.format(size=self._loop.kind.world_size, step=self._last_complete_step)
         return NotElastic("a collective", site.call, LACKS_RANK.format(escape=site.escape), remedy)
 
     def _may_train_on(self, frame: FrameType | None) -> bool:

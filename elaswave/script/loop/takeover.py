@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import finish_reads
 from elaswave.base.log import worker_log
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import COMPARED_IN_PART, NOT_SET, Meeting, as_bytes, as_tensor
 from elaswave.script.variables.changes import add_outermost, format_paths, outermost, within
@@ -78,8 +79,7 @@ class Takeover:
     def is_on(self) -> bool:
         """Whether a framework runs the loop, with several ranks and a journal."""
         loop = self._loop
-        is_of_framework = loop.inspector.follows_framework and not (loop.ranks.size or loop.ranks.sharded.size)
-        return is_of_framework and loop.corrections.workers > 1 and loop.replay.is_recorded
+        return loop.kind.driver is Driver.FRAMEWORK and loop.kind.world_size > 1 and loop.replay.is_recorded
 
     @property
     def tracks_step(self) -> bool:

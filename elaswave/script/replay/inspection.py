@@ -13,6 +13,7 @@ from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
@@ -90,7 +91,7 @@ class Inspector:
         self._is_on = loop.member.config.elasticity.script_state is ScriptState.SHARE
         self._may_be_replayed = loop.member.client.fileno() is not None  # without a launcher, only from a checkpoint
         self._budget: Budget | None = None
-        self._framework_structure: Callable[[], Structure] | None = None
+        self._framework_structure: Callable[[], Structure] = dict
         self._wrappers: dict[stack.Place, list[type]] = {}
         self._last: Inspection | None = None
         self._only_here = Findings([], set())  # of the last inspection, what other workers have not found
@@ -104,15 +105,12 @@ class Inspector:
             new_code.start_counting()  # before the replay, whose code isn't new afterwards
 
     def follow_framework(self, structure: Callable[[], Structure] = dict) -> None:
-        """Note that a framework asks for the steps, and that the job keeps the framework's state.
-
-        `structure` returns the part of that state which only a replay can make.
-        """
+        """Take a function that returns the part of a framework's state which only a replay can make."""
         self._framework_structure = structure
 
     @property
-    def follows_framework(self) -> bool:
-        return self._framework_structure is not None
+    def _is_of_framework(self) -> bool:
+        return self._loop.kind.driver is Driver.FRAMEWORK
 
     def note_entry(self) -> None:
         """Count that the script begins to iterate over the steps.
@@ -293,7 +291,7 @@ class Inspector:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
-            structure = structure_of(present, loop.kept.modules, has_framework=self.follows_framework)
+            structure = structure_of(present, loop.kept.modules, has_framework=self._is_of_framework)
             of_loop, positions = self._inspect_loop(present)
         structure |= self._structure_of_job() | of_loop
         digests = {path: value.digest for path, value in present.by_path.items()}
@@ -327,7 +325,7 @@ class Inspector:
 
         Around a call of `next`, any loop of any running function may advance.
         """
-        if self._framework_structure is not None:
+        if self._is_of_framework:
             return self._framework_structure(), []
         if stack.is_plain_for(place := stack.asking_place()):
             return self._structure_of_for(place), []
@@ -351,7 +349,7 @@ class Inspector:
 
         Call it while the script asks for a step.
         """
-        if self.follows_framework or self._loop.script.is_explicit:
+        if self._is_of_framework or self._loop.script.is_explicit:
             return False
         if not self._is_on:
             return True
@@ -393,7 +391,7 @@ class Inspector:
         loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
-        if self.follows_framework:
+        if self._is_of_framework:
             return
         place = stack.asking_place()
         if skipped.positions or not stack.is_plain_for(place):

@@ -18,7 +18,7 @@ from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.kept import is_sharded
-from elaswave.script.loop.corrections import SET_EPOCH_KEY, SHARDS_KEY
+from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
 from elaswave.script.replay.inspection import SkippedSteps

@@ -12,7 +12,7 @@ from elaswave.config import ScriptState
 from elaswave.links.group import Group
 from elaswave.run.events import Recorder
 from elaswave.script.kept import Kept, KeptValues
-from elaswave.script.variables import older_checkpoints
+from elaswave.script.legacy import older_checkpoints
 from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.iterators import position_of
 from elaswave.script.variables.main_values import MainValues

@@ -8,7 +8,7 @@ import torch
 from support.lazy import Lazy
 
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections
 
 datasets, elastic = Lazy("datasets"), Lazy("elaswave.integrations.transformers")
 

@@ -20,13 +20,14 @@ from elaswave.errors import ConfigError
 from elaswave.launch.worker.exit_report import WorkerStatus, this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.batches import Batches
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections
+from elaswave.script.loop.kind import LoopKind
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
 elastic_transformers = Lazy("elaswave.integrations.transformers")
-step_size = Lazy("elaswave.integrations.interface.step_size")
+step_size = Lazy("elaswave.script.legacy.step_size")
 datasets = Lazy("datasets")
 stateful = Lazy("torchdata.stateful_dataloader")
 NOTICE = "the checkpoint is of an earlier release"
@@ -343,15 +344,19 @@ def test_a_scripts_own_loop_keeps_them_too(framework, batch, accumulate, tmp_pat
 @pytest.mark.parametrize("revision", [corrections.DATA, corrections.WORLD, corrections.ZERO])
 def test_only_an_older_run_with_zero_is_told_of_its_rules(revision):
     saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
-    assert ("DeepSpeed" in corrections.Corrections().notice_for(saved, has_zero=True)) == (revision < corrections.ZERO)
-    assert not corrections.Corrections().notice_for(saved, has_zero=False)
+    assert ("DeepSpeed" in corrections.Corrections().notice_for(saved, LoopKind(), has_zero=True)) == (
+        revision < corrections.ZERO
+    )
+    assert not corrections.Corrections().notice_for(saved, LoopKind(), has_zero=False)
 
 
 @pytest.mark.parametrize("revision", [corrections.SET_EPOCH, corrections.EVALUATIONS])
 @pytest.mark.parametrize(("workers", "evaluates"), [(2, True), (2, False), (1, True)])
 def test_only_an_older_run_that_evaluates_on_several_ranks_is_told_of_other_numbers(revision, workers, evaluates):
     saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
-    notice = corrections.Corrections(workers=workers, evaluates=evaluates).notice_for(saved, has_zero=False)
+    notice = corrections.Corrections(evaluates=evaluates).notice_for(
+        saved, LoopKind(world_size=workers), has_zero=False
+    )
     assert ("best one so far" in notice) == (revision < corrections.EVALUATIONS and evaluates and workers > 1)
 
 
@@ -359,8 +364,8 @@ def test_only_an_older_run_that_evaluates_on_several_ranks_is_told_of_other_numb
 @pytest.mark.parametrize("applies", [False, True])
 def test_only_an_older_run_that_is_concerned_is_told_of_the_parallel_mode_and_of_validations(revision, applies):
     saved = corrections.marks(0) | {corrections.REVISION_KEY: revision}
-    rules = corrections.Corrections(workers=2, has_told_mode=applies, validates=applies)
-    notice = rules.notice_for(saved, has_zero=False)
+    rules = corrections.Corrections(has_told_mode=applies, validates=applies)
+    notice = rules.notice_for(saved, LoopKind(world_size=2), has_zero=False)
     assert (corrections.TELLS_MODE in notice) == (applies and revision < corrections.PARALLEL_MODE)
     assert (corrections.VALIDATES_BY_RANKS in notice) == (applies and revision < corrections.VALIDATIONS)
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSam
 
 import elaswave
 from elaswave.integrations.interface import launched
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections
 
 stock_loaders = Lazy("accelerate.data_loader")
 accelerate, lightning = Lazy("accelerate"), Lazy("lightning")

@@ -3,8 +3,8 @@
 import re
 from pathlib import Path
 
-from elaswave.script.loop import corrections
-from elaswave.script.loop.past_faults import Trait, notice_for
+from elaswave.script.legacy import corrections
+from elaswave.script.legacy.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 from elaswave.core.ending import errors_end_worker
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface import data_parallel, launched, step_size
+from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks, place_in_script
@@ -28,8 +28,9 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data import bookmark
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.loop import corrections
+from elaswave.script.legacy import corrections, step_size
 from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.objects import frames_above
 
@@ -88,7 +89,7 @@ class BatchwiseTraining:
         world.has_script_loop = True
         self.job = job
         self.group_size = group_size
-        self._size = step_size.StepSize(accumulate)
+        self._size = step_size.StepSize(accumulate, launched.world)
         self.is_resumed = False
         self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
         self.unused_loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
@@ -291,22 +292,25 @@ class BatchwiseTraining:
         dealt = self.dealt_out(loader, workers)
         is_rounded_otherwise = loop.engine.computes_alone and (self.accumulate > 1 or dealt is not None)
         others = [other for other in self.loaders if other.loader is not of_script]
-        loop.corrections = corrections.Corrections(
+        loop.kind = LoopKind(
+            driver=Driver.PREPARED_LOADER,
+            world_size=launched.initial_workers(),
+            data_ranks=workers,
             loader=loader,
             dataset_epoch=(lambda _: loader_epoch) if self.sets_epoch(loader, workers) else None,
+            reordered=None if dealt is None else lambda _: dealt,
+            streams_of_ranks=self.streams_of_ranks(loader, workers),
+            as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
+            loads_by_rank=self.reading.is_by_rank,
+        )
+        loop.corrections = corrections.Corrections(
             changes=self._changes_for(of_script, limit),
             world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
-            workers=launched.initial_workers(),
             evaluates=loop.engine.computes_alone and bool(others),
             divides_more=bool(launched.unedited_script)
             and any(other.is_stream or not loop.engine.computes_alone for other in others),
             rank_changes=[OWN_GRADIENTS] if is_rounded_otherwise else (),
             loader_changes=[DIVIDES_LOSS] if self._divides_loss and self.accumulate > 1 else (),
-            reordered=None if dealt is None else lambda _: dealt,
-            streams_of_ranks=self.streams_of_ranks(loader, workers),
-            as_rank=partial(launched.loading_as_rank, group_size=self.group_size),
-            loads_by_rank=self.reading.is_by_rank,
-            ranks=workers if loop.engine.computes_alone else 0,
         )
         loop.carried_gradients.hide()
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch, limit=limit)

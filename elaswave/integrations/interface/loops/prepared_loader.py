@@ -21,7 +21,7 @@ from elaswave.integrations.interface.loops.script_loop import formats_result, ta
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
-from elaswave.script.data.batch_sizes import batch_size_of
+from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.variables.objects import frames_above, is_of_script
 
 EARLY_LENGTH = (

@@ -35,7 +35,7 @@ class RankReading:
 
     @property
     def is_by_rank(self) -> bool:
-        """Whether the data sees its rank; see `Corrections.loads_by_rank`."""
+        """Whether the data sees its rank; see `LoopKind.loads_by_rank`."""
         if self._is_by_rank is None:
             self.resume(None)
         return bool(self._is_by_rank)

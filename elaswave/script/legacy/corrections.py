@@ -4,19 +4,19 @@ Its step size and position stay. It ends its present epoch in the order in which
 or repeated, and one line tells what is different from now on.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import IterableDataset
 
 from elaswave.config import ENDLESS
+from elaswave.script.loop.kind import LoopKind
 
 KEY = "corrected"  # in a state or a position: its first epoch with the framework's order
 SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framework's calls of the data set's `set_epoch`
 SHARDS_KEY = "shards_from"  # there, too: its first epoch in which each rank reads its own shards of a stream
-BY_RANK_KEY = "loads_by_rank"  # there, too: see `Corrections.loads_by_rank`
+BY_RANK_KEY = "loads_by_rank"  # there, too: see `LoopKind.loads_by_rank`
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
@@ -64,53 +64,30 @@ VALIDATES_BY_RANKS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Corrections:
-    """The framework's rules for one loop of an adapter, and how they differ from those of earlier releases.
+    """How the rules of one loop of an adapter differ from those of earlier releases.
 
     Attributes:
-        loader: the loader of this loop. A stream has the batches that it yields, unless its run has begun with lanes.
-        dataset_epoch: returns for an epoch of the job what the `set_epoch` of that loader's data set gets; None if the
-            framework doesn't call it.
         changes: texts for the user on what this loop does differently since the revision `DATA`.
         world_changes: such texts for the revision `WORLD`.
         rank_changes: such texts for the revision `RANKS`.
         loader_changes: such texts for the revision `OWN_LOADERS`.
-        workers: the world size that the script sees since the revision `WORLD`.
         evaluates: the framework evaluates during this loop.
         divides_more: the framework evaluates a stream or a sharded model, whose ranks have had shares since
             `COLLECTIVES`.
         validates: the evaluation is Lightning's, whose ranks have had their own validations since `VALIDATIONS`.
-        ranks: the number of ranks to which the batches belong, each of which adds up its own gradients as floats; 0 if
-            they belong to none.
         has_told_mode: the script uses sentence-transformers, which reads a Trainer's `parallel_mode`.
-        reordered: returns for a seed a loader whose sampler replaces the script's; only its order is used.
-        streams_of_ranks: the part of the loader's stream that each rank reads; empty if they take turns in all of it.
-        as_rank: returns for a batch's number the context in which the batch is loaded.
-        loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
     """
 
-    loader: DataLoader | None = None
-    dataset_epoch: Callable[[int], int] | None = None
     changes: Sequence[str] = ()
     world_changes: Sequence[str] = ()
     rank_changes: Sequence[str] = ()
     loader_changes: Sequence[str] = ()
-    workers: int = 1
     evaluates: bool = False
     divides_more: bool = False
     validates: bool = False
-    ranks: int = 0
     has_told_mode: bool = False
-    reordered: Callable[[int], DataLoader] | None = None
-    streams_of_ranks: Sequence[Any] = ()
-    as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
-    loads_by_rank: bool = False
 
-    @property
-    def data_marks(self) -> dict[str, bool]:
-        """The entry by which a state or a position tells that its run `loads_by_rank`."""
-        return {BY_RANK_KEY: True} if self.loads_by_rank else {}
-
-    def notice_for(self, saved: Mapping[str, Any], *, has_zero: bool) -> str:
+    def notice_for(self, saved: Mapping[str, Any], kind: LoopKind, *, has_zero: bool) -> str:
         """Return the warning that tells a run resumed from an earlier release what is trained differently from here on.
 
         `saved` is its state or position, and `has_zero` says that the script has asked for ZeRO. The warning is empty
@@ -121,13 +98,13 @@ class Corrections:
         if has_zero and revision < ZERO:
             changes.append(ZERO_CHANGES)
         if revision < SET_EPOCH:
-            changes += self._changes_of_set_epoch()
+            changes += _changes_of_set_epoch(kind)
         has_other_batches = (revision < EVALUATIONS and self.evaluates) or (
             revision < COLLECTIVES and self.divides_more
         )
-        if has_other_batches and self.workers > 1:
+        if has_other_batches and kind.world_size > 1:
             changes.append(EVALUATES_BY_RANKS)
-        elif revision < VALIDATIONS and self.validates and self.workers > 1:
+        elif revision < VALIDATIONS and self.validates and kind.world_size > 1:
             changes.append(VALIDATES_BY_RANKS)
         if revision < RANKS:
             changes += self.rank_changes
@@ -135,27 +112,34 @@ class Corrections:
             changes += self.loader_changes
         if revision < PARALLEL_MODE and self.has_told_mode:
             changes.append(TELLS_MODE)
-        if revision < PROCESS_GROUP and self.streams_of_ranks:
+        if revision < PROCESS_GROUP and kind.streams_of_ranks:
             changes.append(READS_OWN_SHARDS)
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
 
-    def had_imitated_collectives(self, saved: Mapping[str, Any]) -> bool:
-        """Return whether collectives in batches returned one rank's value for all, in the run that has saved this."""
-        return bool(saved.get("step")) and revision_of(saved) < (RANKS if self.ranks else COLLECTIVES)
 
-    def _changes_of_set_epoch(self) -> list[str]:
-        """Return what changes in the calls of the data set's `set_epoch`.
+def had_imitated_collectives(saved: Mapping[str, Any], *, has_real_ranks: bool) -> bool:
+    """Return whether collectives in batches returned one rank's value for all, in the run that has saved this."""
+    return bool(saved.get("step")) and revision_of(saved) < (RANKS if has_real_ranks else COLLECTIVES)
 
-        Earlier releases called that of streams, and no other.
-        """
-        if self.loader is None or not hasattr(self.loader.dataset, "set_epoch"):
-            return []
-        is_called = self.dataset_epoch is not None
-        if is_called == isinstance(self.loader.dataset, IterableDataset):
-            return []
-        return [CALLS_SET_EPOCH if is_called else LEAVES_SET_EPOCH]
+
+def _changes_of_set_epoch(kind: LoopKind) -> list[str]:
+    """Return what changes in the calls of the data set's `set_epoch`.
+
+    Earlier releases called that of streams, and no other.
+    """
+    if kind.loader is None or not hasattr(kind.loader.dataset, "set_epoch"):
+        return []
+    is_called = kind.dataset_epoch is not None
+    if is_called == isinstance(kind.loader.dataset, IterableDataset):
+        return []
+    return [CALLS_SET_EPOCH if is_called else LEAVES_SET_EPOCH]
+
+
+def data_marks(kind: LoopKind) -> dict[str, bool]:
+    """Return the entry by which a state or a position tells that its run `loads_by_rank`."""
+    return {BY_RANK_KEY: True} if kind.loads_by_rank else {}
 
 
 def marks(first_epoch: int, first_set_epoch: int = 0, first_epoch_by_shards: int = 0) -> dict[str, int]:

@@ -6,16 +6,16 @@ smaller steps than its run has had.
 
 import math
 from collections.abc import Callable, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.base.log import log
 from elaswave.config import ENDLESS
-from elaswave.integrations.interface.launched import role, world
-from elaswave.script.data.batch_sizes import batch_size_of, sizes_of_stream, undivided, with_batch_size
-from elaswave.script.loop import corrections
+from elaswave.script.data.batch_size import batch_size_of, with_batch_size
+from elaswave.script.legacy import corrections
+from elaswave.script.legacy.batch_sizes import sizes_of_stream, undivided
 
 KEY = "step_size"  # in later checkpoints of such a run: its batch size and accumulation
 KEPT_SIZE = "the run keeps its batch size of {} and its accumulation of {}, although the script now asks for others"
@@ -109,6 +109,16 @@ def doubt_about(sizes: Sequence[int], asked: int | None) -> str:
     return corrections.unknown_size(sizes[0], f"was between {min(sizes)} and {max(sizes)}")
 
 
+class World(Protocol):
+    """The ranks that a framework's script sees."""
+
+    def alone(self) -> AbstractContextManager[None]:
+        """Return a context in which the script sees a single process."""
+
+    def tell(self, text: str) -> None:
+        """Warn on the main worker."""
+
+
 class StepSize:
     """The batch size and accumulation of a run of Accelerate, Lightning or Fabric.
 
@@ -121,7 +131,8 @@ class StepSize:
         changes: notices for the line that is logged on resume.
     """
 
-    def __init__(self, accumulation: int) -> None:
+    def __init__(self, accumulation: int, world: World) -> None:
+        self._world = world
         self.accumulation = accumulation
         self.kept: list[Any] | None = None
         self.changes = list[str]()
@@ -165,7 +176,7 @@ class StepSize:
     def _derive(self, loader: DataLoader, run: StoredRun, find_planned_steps: Callable[[], int | None]) -> None:
         """Infer the batch size of an older run, keep it if the script asks for another, and warn if in doubt."""
         asked = batch_size_of(loader)
-        with world.alone():
+        with self._world.alone():
             sizes = possible_sizes(loader, run, self._workers_now)
             if len(sizes) > 1 and not isinstance(loader.dataset, IterableDataset):
                 with_events = replace(run, planned_steps=find_planned_steps())
@@ -176,5 +187,5 @@ class StepSize:
             self.changes.append(KEPT_SIZE.format(size, self.accumulation))
         if size != asked:
             self.changes.append(PREMISE)
-        if (doubt := doubt_about(sizes, asked)) and role.is_main():
-            log.warning(doubt)
+        if doubt := doubt_about(sizes, asked):
+            self._world.tell(doubt)

@@ -11,8 +11,9 @@ from elaswave.base.log import log
 from elaswave.errors import ConfigError
 from elaswave.run.event_files import Follower, parse_lines
 from elaswave.run.event_reading import as_integer, as_mapping
-from elaswave.script.data.batch_sizes import batch_size_of, sizes_by_identity, undivided
-from elaswave.script.loop import corrections
+from elaswave.script.data.batch_size import batch_size_of
+from elaswave.script.legacy import corrections
+from elaswave.script.legacy.batch_sizes import sizes_by_identity, undivided
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def check_step_size(loop: "Loop") -> None:
     This follows the job's search for a checkpoint of its own. The framework has counted its steps, so their size is
     fixed.
     """
-    workers = loop.corrections.workers
+    workers = loop.kind.world_size
     if workers == 1:
         return
     loader = loop.batches.loader

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from elaswave.script.loop.corrections import BARRIERS, OWN_LOADERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
+from elaswave.script.legacy.corrections import BARRIERS, OWN_LOADERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
 
 
 class Trait(Enum):

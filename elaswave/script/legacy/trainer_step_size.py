@@ -1,4 +1,4 @@
-"""A Trainer keeps the size of its run's steps; see `interface.step_size`. Its checkpoints name the batch size."""
+"""A Trainer keeps the size of its run's steps; see `step_size`. Its checkpoints name the batch size."""
 
 import json
 from collections.abc import Mapping
@@ -7,11 +7,9 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from elaswave.base.log import log
 from elaswave.config import ENDLESS
-from elaswave.integrations.interface import step_size
-from elaswave.integrations.interface.launched import role
-from elaswave.script.loop.corrections import saw_one_process
+from elaswave.script.legacy import step_size
+from elaswave.script.legacy.corrections import saw_one_process
 
 UNKNOWN_ACCUMULATION = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its accumulation can't be derived. The "
@@ -20,7 +18,9 @@ UNKNOWN_ACCUMULATION = (
 )
 
 
-def keep_step_size(trainer: Any, checkpoint: str | None, saved: Mapping[str, Any]) -> list[int] | None:
+def keep_step_size(
+    trainer: Any, checkpoint: str | None, saved: Mapping[str, Any], world: step_size.World
+) -> list[int] | None:
     """Give the Trainer the batch size and accumulation of its run; returns both if the script asks for others.
 
     `saved` has the attributes of the checkpoint's `Scales`.
@@ -35,7 +35,11 @@ def keep_step_size(trainer: Any, checkpoint: str | None, saved: Mapping[str, Any
         position = saved.get("position") or {"step": state["global_step"], "before": 0}
         if saw_one_process(position, workers):
             trainer._train_batch_size = state.get("train_batch_size") or asked[0]
-            args.gradient_accumulation_steps = _accumulation_of_run(trainer, position, workers)
+            with world.alone():
+                accumulation = _accumulation_of_run(trainer, position, workers)
+            if accumulation is None:
+                world.tell(UNKNOWN_ACCUMULATION.format(asked[1]))
+            args.gradient_accumulation_steps = accumulation or asked[1]
     kept = [trainer._train_batch_size, args.gradient_accumulation_steps]
     if kept == asked:
         return None
@@ -43,8 +47,8 @@ def keep_step_size(trainer: Any, checkpoint: str | None, saved: Mapping[str, Any
     return kept
 
 
-def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int) -> int:
-    """Infer an older run's accumulation from its position; if none fits, warn and return the script's."""
+def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int) -> int | None:
+    """Infer an older run's accumulation from its position; None if none fits."""
     asked = trainer.args.gradient_accumulation_steps
     batches = _batches_in_epoch(trainer)
     position = {**position, "step": position["step"] - position["before"]}
@@ -52,9 +56,7 @@ def _accumulation_of_run(trainer: Any, position: Mapping[str, Any], workers: int
         run = step_size.StoredRun(position=position, workers=workers, accumulation=accumulation)
         if run.fits(batches, drop_last=trainer.args.dataloader_drop_last):
             return accumulation
-    if role.is_main():
-        log.warning(UNKNOWN_ACCUMULATION.format(asked))
-    return asked
+    return None
 
 
 def _batches_in_epoch(trainer: Any) -> int:

@@ -1,11 +1,11 @@
 """Infers the batch size of a stored run from what its checkpoint says of the data, as no checkpoint names it."""
 
-import copy
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import DataLoader
 
+from elaswave.script.data.batch_size import with_batch_size
 from elaswave.script.data.batches import Batches, digest_of_batch
 from elaswave.script.data.streams import UNREAD_STATE, LaneReader, count_lanes
 from elaswave.state import states
@@ -20,21 +20,6 @@ def undivided(asked: int, workers: int) -> list[int]:
     """
     exact = asked * workers
     return sorted(range(exact - workers + 1, exact + workers), key=lambda size: abs(size - exact))
-
-
-def batch_size_of(loader: DataLoader) -> int | None:
-    """Return a loader's batch size; None if the script makes its batches itself."""
-    return loader.batch_sampler.batch_size if type(loader.batch_sampler) is BatchSampler else loader.batch_size
-
-
-def with_batch_size(loader: DataLoader, size: int | None) -> DataLoader:
-    if size is None or batch_size_of(loader) in (None, size):
-        return loader
-    batch_sampler: Any = copy.copy(loader.batch_sampler)
-    batch_sampler.batch_size = size
-    resized = copy.copy(loader)
-    vars(resized).update(batch_size=loader.batch_size and size, batch_sampler=batch_sampler)
-    return resized
 
 
 def sizes_by_identity(loader: DataLoader, sizes: Sequence[int], seed: int) -> dict[str, int]:
