@@ -8,6 +8,7 @@ import contextlib
 import logging
 import os
 import sys
+from collections.abc import Hashable
 
 log = logging.getLogger("elaswave")
 """The package's logger. In the write sandbox its messages are hidden with the script's output: the other workers have
@@ -35,6 +36,28 @@ class TerminalHandler(logging.Handler):
             else:
                 sys.stderr.write(line)
                 sys.stderr.flush()
+
+
+class Notices:
+    """Tells of each topic only once, and of at most `limit` topics."""
+
+    def __init__(self, logger: logging.Logger = worker_log, limit: int = 1000) -> None:
+        self._logger = logger
+        self._limit = limit
+        self._topics = set[Hashable]()
+
+    def is_due(self, topic: Hashable) -> bool:
+        return topic not in self._topics and len(self._topics) < self._limit
+
+    def claim(self, topic: Hashable) -> bool:
+        """Return whether a topic is due, and count it as told; this is for a caller that tells in its own way."""
+        if is_due := self.is_due(topic):
+            self._topics.add(topic)
+        return is_due
+
+    def tell(self, topic: Hashable, text: str) -> None:
+        if self.claim(topic):
+            self._logger.warning(text)
 
 
 terminal = TerminalHandler()

@@ -4,7 +4,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices
 from elaswave.errors import ElasWaveError
 
 TOLD_MAX = 20
@@ -17,14 +17,12 @@ BOOKKEEPING = (
 """Name prefixes of the modules whose work only serves a recovery, so that no script would fail there without the
 job."""
 
-_told = set[str]()
+_notices = Notices(limit=TOLD_MAX)
 
 
 def tell(lack: str, error: Exception) -> None:
     """Warn once that the job goes on without something because of `error`; the text `lack` says without what."""
-    if lack not in _told and len(_told) < TOLD_MAX:
-        _told.add(lack)
-        worker_log.warning(f"{lack} ({traceback.format_exception_only(error)[-1].strip()})")
+    _notices.tell(lack, f"{lack} ({traceback.format_exception_only(error)[-1].strip()})")
 
 
 @contextmanager

@@ -242,3 +242,8 @@ def errors_end_worker(member: Member) -> Iterator[None]:
     except Exception as error:
         member.error_at_loop_exit = error
         exit_report.exit_with(error)
+
+
+def error_after_saving(member: Member, why: str, *, caveat: str = "", advice: str = "") -> LaunchError:
+    """Return the error that ends a job which lacks workers, with its last step and the way to resume from there."""
+    return LaunchError(f"{why}. The job ends after step {member.step}{caveat}. {advice or member.checkpoints.advice()}")

@@ -15,12 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from elaswave.base import outages, patient_reads
-from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
 from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoints import Checkpoints
-from elaswave.core.waiting import poll_views
+from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.launch import seal
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
@@ -261,13 +260,13 @@ class Restart:
         client = member.client
         settings = member.config.elasticity
         limit_s = settings.wait_for_workers_s + settings.start_timeout_s * request.needs_all
-        deadline = Deadline(limit_s, member.recorder.clock)
-        while (view := next(filter(request.has_all_workers, member.newer_views), None)) is None:
+
+        def is_over() -> bool:
             are_coming = len(client.newest_view.members) + len(client.coming_ranks) >= request.num_workers
-            if deadline.passed() or client.is_leaving or not are_coming:
-                break
-            poll_views(member)
-        return view
+            return any(map(request.has_all_workers, member.newer_views)) or not are_coming
+
+        wait_alone(member, is_over, partial(poll_views, member), limit_s)
+        return next(filter(request.has_all_workers, member.newer_views), None)
 
     def note_commit(self) -> None:
         """Delete the restart request, as the restarted job has committed a step."""

@@ -1,5 +1,6 @@
-"""How the survivors wait together for replacements, whatever their engine, and whatever they need them for."""
+"""How the survivors wait for replacements, whatever their engine, and whatever they need them for."""
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress
@@ -148,6 +149,21 @@ class ReplacementWait:
         member.recorder.emit(Waiting, step=member.step, message=message, waited_s=waited_s)
         if self._informs_user:
             tell_user(message)
+
+
+def wait_alone(
+    member: "Member", is_over: Callable[[], object], pause: Callable[[], None], limit_s: float = math.inf
+) -> bool:
+    """Call `pause` until `is_over`, in a wait for replacements that needs no agreement with the other survivors.
+
+    Returns False if the limit has passed before, or this worker has been told to leave.
+    """
+    deadline = Deadline(limit_s, member.recorder.clock)
+    while not is_over():
+        if deadline.passed() or member.client.is_leaving:
+            return False
+        pause()
+    return True
 
 
 def poll_views(member: "Member") -> None:

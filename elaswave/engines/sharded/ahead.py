@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import CPU, PendingRead
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices, worker_log
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.undo import Undo
 
@@ -79,7 +79,7 @@ class RunAhead:
         self._num_passed = 0  # collectives of this step
         self._num_in_batch = 0
         self._num_per_batch = 0
-        self._has_told = False
+        self._notices = Notices()
 
     # -- the step that is to be pending --------------------------------------------------------------------------
 
@@ -188,8 +188,7 @@ class RunAhead:
         self._snapshots.end_transit(counts=all(reports))
         if all(reports):
             self._count()
-        elif self._loop.workers.is_first and not self._has_told:
-            self._has_told = True
+        elif self._loop.workers.is_first and self._notices.claim(CHANGED_EARLY):
             worker_log.info(CHANGED_EARLY.format(step=self._member.step + 1))
 
     def wait(self) -> None:

@@ -3,6 +3,7 @@
 from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
+from elaswave.core.ending import error_after_saving
 from elaswave.errors import LaunchError, PeerLost
 
 if TYPE_CHECKING:
@@ -28,21 +29,20 @@ class Endings:
             self._loop.saver.settle(self._loop.workers.group)
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
 
-    def save_and_end(self, why: str) -> NoReturn:
-        """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective."""
-        engine = self._engine
-        self._loop.waiting.end()
-        engine.save()
-        if engine.save_together is None or engine.has_vacancy:
-            self.save_before_end()
-        else:
-            self._loop.workers.agree()  # the first one that ends takes the others along
-        advice = engine.stop_advice or self._member.checkpoints.advice()
-        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {advice}")
+    def save_and_end(self, why: str, *, as_at_stop: bool = True) -> NoReturn:
+        """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective.
 
-    def end_at_snapshot(self, why: str) -> NoReturn:
-        self.save_before_end()
-        raise LaunchError(f"{why}. The job ends after step {self._member.step}. {self._member.checkpoints.advice()}")
+        With `as_at_stop`, the script's own way to save is used, too.
+        """
+        engine = self._engine
+        if as_at_stop:
+            self._loop.waiting.end()
+            engine.save()
+        if as_at_stop and engine.save_together is not None and not engine.has_vacancy:
+            self._loop.workers.agree()  # the first one that ends takes the others along
+        else:
+            self.save_before_end()
+        raise error_after_saving(self._member, why, advice=engine.stop_advice or "")
 
     def save_stranded(self) -> LaunchError:
         """Save the last step, from which the script can't go on, and return the error; all members call this."""

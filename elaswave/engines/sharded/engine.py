@@ -544,8 +544,8 @@ class ShardedEngine(LoopEngine):
     def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
         self.endings.save_and_restart(why, num_coming, needs_all=needs_all)
 
-    def end_at_snapshot(self, why: str) -> NoReturn:
-        self.endings.end_at_snapshot(why)
+    def save_and_end(self, why: str) -> NoReturn:
+        self.endings.save_and_end(why, as_at_stop=False)
 
     # -- workers join and leave --------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 
-from elaswave.base.log import log
+from elaswave.base.log import Notices, log
 from elaswave.base.topology import View
 from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import NotElastic
@@ -77,7 +77,7 @@ class World:
         self._pid = os.getpid()
         self._thread = threading.local()
         self._evaluations = set[object]()  # a mark for each that is under way
-        self._told = set[str]()
+        self._notices = Notices(log)
         self.imitated: ImitatedRank | None = None
 
     # -- where the script is -----------------------------------------------------------------------------------
@@ -518,9 +518,8 @@ class World:
 
     def tell(self, text: str) -> None:
         """Warn once, on the main worker."""
-        if text not in self._told and self._role.is_main():
-            self._told.add(text)
-            log.warning(text)
+        if self._notices.is_due(text) and self._role.is_main():
+            self._notices.tell(text, text)
 
 
 def _loaded_within(context: Callable[[], AbstractContextManager[None]], batches: Iterable[Any]) -> Iterator[Any]:

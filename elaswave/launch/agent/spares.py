@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from elaswave.base.clock import SYSTEM, Deadline
-from elaswave.base.log import agent_log
+from elaswave.base.log import Notices, agent_log
 from elaswave.launch.agent.copies import CopyListener
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.memory_guard import MemoryGuard
@@ -54,7 +54,7 @@ class Spares:
         self._guard = MemoryGuard(lambda worker_id: ranks.service.has_local_rank(worker_id))
         self._next_room_check = Deadline(0.0)
         self._waits_for_measure = False  # a spare has given way to workers that had not trained yet
-        self._has_told_of_no_room = False
+        self._notices = Notices()
 
     def poll(self, will_script_join: Callable[[], bool]) -> None:
         """Handle spares that have ended, and start or adopt new ones.
@@ -241,8 +241,7 @@ class Spares:
             self._waits_for_measure = True
         else:
             self._next_room_check = Deadline(ROOM_CHECK_S)
-            if not self._has_told_of_no_room and all(worker.has_trained for worker in workers):
-                self._has_told_of_no_room = True
+            if all(worker.has_trained for worker in workers) and self._notices.claim("no room"):
                 outcome = "" if self._spares else f". {WITHOUT_STANDBY}"
                 self._ranks.warn(f"no {'further ' * bool(self._spares)}standby fits into memory: {problem}{outcome}")
 

@@ -343,7 +343,8 @@ class Boundaries:
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
             if obstacle := loop.ranks.steering.obstacle:
-                loop.ranks.end_without(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
+                loop.ranks.takeover.collect()
+                loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.obstacle is None
             if (goes_on or loop.ranks.takeover.awaits_ranks) and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))

@@ -1,7 +1,7 @@
 """What a loop of the script's own asks of its engine, and what both engines answer the core alike."""
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -9,10 +9,11 @@ import torch
 from elaswave.base.device import PendingRead
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
+from elaswave.core.ending import error_after_saving
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import job_identity
 from elaswave.core.member import Member
-from elaswave.errors import Dismissed, is_failure
+from elaswave.errors import Dismissed, PeerLost, is_failure
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
@@ -341,9 +342,16 @@ class LoopEngine(Engine):
         """
         raise NotImplementedError
 
-    def end_at_snapshot(self, why: str) -> NoReturn:
-        """Save the last step, and raise LaunchError; all members call this."""
-        raise NotImplementedError
+    def save_and_end(self, why: str) -> NoReturn:
+        """Save the last step and raise LaunchError, as the script needs a missing rank; all members call this."""
+        loop = self.loop
+        caveat = loop.late_refusal.close_open_step() or loop.ranks.lost_changes
+        loop.ranks.is_waiting = bool(loop.ranks.size)  # so that the checkpoint has the values of the safe point
+        if loop.workers.is_first and self.has_whole_state and self.member.step:
+            loop.late_refusal.write_checkpoint()
+        with suppress(PeerLost):
+            loop.workers.group.barrier()  # the first one that ends takes the others along
+        raise error_after_saving(self.member, why, caveat=caveat)
 
     def carried_groups(self) -> list[Group]:
         """Return the groups for which the collective backend (`carrier`) forms process groups."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices
 from elaswave.config import Numerics
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.streams import ShardedStream
@@ -34,7 +34,7 @@ class Hints:
         self._kept = kept
         self._script = script
         self._status = status
-        self._told_topics: set[str] = set()
+        self._notices = Notices()
         self._is_for_script = True
 
     def begin_loop(self) -> None:
@@ -45,7 +45,7 @@ class Hints:
 
     def is_due(self, topic: str) -> bool:
         """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
-        return self._is_for_script and topic not in self._told_topics and bool(self._status.is_main)
+        return self._is_for_script and self._notices.is_due(topic) and bool(self._status.is_main)
 
     def tell(self, topic: str, text: str) -> None:
         """Warn once of a topic, if the script calls `job.steps` itself."""
@@ -59,9 +59,7 @@ class Hints:
 
     def tell_here(self, topic: str, text: str) -> None:
         """Warn once of a topic on this worker, as the main one may not come across it."""
-        if topic not in self._told_topics:
-            self._told_topics.add(topic)
-            worker_log.warning(text)
+        self._notices.tell(topic, text)
 
     def tell_of_counters(self, paths: Sequence[str]) -> None:
         """Warn that these values of the script change with every batch that it computes, as a sum of losses does."""

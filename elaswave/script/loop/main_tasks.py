@@ -26,7 +26,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices
 from elaswave.base.topology import View
 from elaswave.core.replacements import make_room_if_chosen
 from elaswave.core.stay import Stay, current_stay
@@ -101,7 +101,7 @@ class MainTasks:
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
         self._meetings: Meetings | None = None  # since the last training
         self._announcer = Announcer()
-        self._told = ""
+        self._notices = Notices()
         self._before_recovery = -1, 0  # agreements and workers, when this one last recovered in a wait for the main one
 
     def follow(self, loop: "Loop") -> None:
@@ -352,9 +352,7 @@ class MainTasks:
             self._tell(UNDONE.format(place=place))
 
     def _tell(self, text: str) -> None:
-        if text != self._told:
-            self._told = text
-            worker_log.warning(text)
+        self._notices.tell(text, text)
 
     # -- barriers ------------------------------------------------------------------------------------------------
 

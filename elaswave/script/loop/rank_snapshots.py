@@ -12,7 +12,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import PendingRead, finish_reads
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices, worker_log
 from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
@@ -111,7 +111,7 @@ class RankSnapshots:
         self._rows: Sequence[Row] = ()  # of the safe point
         self._before_update: Capture | None = None
         self._samples = VariableSamples()
-        self._told = set[str]()
+        self._notices = Notices()
 
     def begin_loop(self) -> None:
         """Start to track the script's variables for a loop, and look for schedulers again if more objects are kept."""
@@ -275,10 +275,9 @@ class RankSnapshots:
 
     def name_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
-        if untold := sorted(self._own.too_large.intersection(paths) - self._told):
-            self._told.update(untold)
-            if self._loop.is_main:
-                worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
+        untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
+        if untold and self._loop.is_main:
+            worker_log.warning(TOO_LARGE.format(paths=format_paths(untold)))
 
     def note_result(self, result: Any) -> None:
         """Log a collective's result for a replacement. The whole log is dropped beyond `RESULTS_BYTES_MAX`."""

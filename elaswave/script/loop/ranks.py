@@ -6,17 +6,16 @@ Survivors that come to a place where they need a missing rank wait there for its
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 
-from elaswave.base.clock import Deadline
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
-from elaswave.errors import ConfigError, LaunchError, NotElastic, PeerLost
+from elaswave.core.waiting import wait_alone
+from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.batch_changes import BatchChanges
 from elaswave.script.loop.kind import Driver, LoopKind
@@ -68,6 +67,7 @@ class Ranks:
         has_evaluated: the ranks have each evaluated their share since the last step began.
         owes_checkpoint: a checkpoint was due while a rank was missing.
         is_waiting: this worker waits for replacements, which it admits where it is.
+        lost_changes: what a last checkpoint lacks of the ranks that were given up, as a clause of a message.
         is_pass_void: ranks were given up within the present pass, which begins anew.
     """
 
@@ -89,7 +89,7 @@ class Ranks:
         self.is_waiting = False
         self.is_pass_void = False
         self._why_imitated = ""
-        self._lost_changes = ""
+        self.lost_changes = ""
         self._stands_in = False  # for the main worker, whose replacement is late
         self._has_left_task = False  # to that replacement
 
@@ -286,7 +286,7 @@ class Ranks:
         Saves and raises LaunchError if ranks were given up, and the script can't go on without them.
         """
         if self._why_imitated and not self.are_real and self.obstacle is not None:
-            self._save_and_end(f"{self._why_imitated}, and {self.obstacle}")
+            self._loop.engine.save_and_end(f"{self._why_imitated}, and {self.obstacle}")
         self.sharded.begin_step()
         self.steering.begin_step()
         self.has_evaluated = False
@@ -397,19 +397,21 @@ class Ranks:
         The script has asked for the main worker. The leader can't come back to this line, so it must know who answers.
         """
         loop = self._loop
-        member = loop.member
-        deadline = Deadline(loop.waiting.limit_s, member.recorder.clock)
-        while loop.is_main and self.awaits_main:
-            if 0 in map(self._swapped, member.client.newest_view.ranks()):
-                self._has_left_task = True
-                return
-            if deadline.passed() or member.client.is_leaving:
-                self._stands_in = True
-                return
+
+        def is_answered() -> bool:
+            if not (loop.is_main and self.awaits_main):
+                return True
+            has_come = 0 in map(self._swapped, loop.member.client.newest_view.ranks())
+            self._has_left_task |= has_come
+            return has_come
+
+        def pause() -> None:
             try:
                 self._let_successor_join()
             except PeerLost:
                 loop.workers.recover()
+
+        self._stands_in |= not wait_alone(loop.member, is_answered, pause, loop.waiting.limit_s)
 
     def _let_successor_join(self) -> None:
         """Invite the main worker's successor to join, if this worker leads and one is awaited; then poll briefly."""
@@ -451,24 +453,17 @@ class Ranks:
             "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else own_obstacle
         )
         self.snapshots.collect(at_safe_point=True)
-        self._lost_changes = self.snapshots.describe_lost_changes()
+        self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
         if is_stopped and loop.status.is_computing and (any(obstacles) or loop.collectives.size):
             self._stop()
         if any(obstacles):
-            self._save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
+            self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
         self._why_imitated = lacking
         if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.obstacle):
             worker_log.warning(IMITATED.format(ranks=ranks, why=why))
         self._switch(None)
-
-    def end_without(self, why: str) -> NoReturn:
-        """Save and end between two steps of a sharded model or of a framework's loop; all survivors call this."""
-        self.takeover.collect()
-        if not self._loop.engine.computes_alone:
-            self._loop.engine.end_at_snapshot(why)
-        self._save_and_end(why)
 
     def _stop(self) -> NoReturn:
         """Stop the job after the previous step, from within a pass that can't be finished."""
@@ -477,15 +472,3 @@ class Ranks:
         loop.present_step = None
         let_leave(loop.member, loop.workers.ids)
         sys.exit(exit_status(loop.member))
-
-    def _save_and_end(self, why: str) -> NoReturn:
-        """Write a last checkpoint if possible, and raise LaunchError, as the script needs a rank that is missing."""
-        loop = self._loop
-        caveat = loop.late_refusal.close_open_step() or self._lost_changes
-        self.is_waiting = bool(self.size)  # so that the checkpoint has the values of the safe point
-        if loop.workers.is_first and loop.engine.has_whole_state and loop.member.step:
-            loop.late_refusal.write_checkpoint()
-        with suppress(PeerLost):
-            loop.workers.group.barrier()  # the first one that ends takes the others along
-        member = loop.member
-        raise LaunchError(f"{why}. The job ends after step {member.step}{caveat}. {member.checkpoints.advice()}")

@@ -309,12 +309,12 @@ class ShardedRanks:
         """
         self.had_all = self.are_complete
         if self.are_awaited and (obstacle := self._loop.ranks.obstacle) is not None:
-            self._loop.engine.end_at_snapshot(f"the job lacks a rank, as no replacement has come, and {obstacle}")
+            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {obstacle}")
 
     def _restart_or_end(self, why: str) -> NoReturn:
         """Save the last step and restart all workers from it, or raise LaunchError if not all ranks can restart."""
         if (num_coming := self._num_coming()) is None:
-            self._loop.engine.end_at_snapshot(f"{why}; and no replacement is coming")
+            self._loop.engine.save_and_end(f"{why}; and no replacement is coming")
         self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)
 
     def _num_coming(self) -> int | None:

@@ -144,9 +144,7 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
         "causes": dict(loop.inspector.causes),
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
-        "of_first_rank": []
-        if ranks.snapshots.for_checkpoint or ranks.takeover.is_on
-        else sorted(ranks.snapshots.differing),
+        "of_first_rank": [] if has_each_rank else sorted(ranks.snapshots.differing),
         "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
         "written": seal.file_history.written_paths(),
         "framework_ranks": ranks.takeover.stored(),

@@ -15,8 +15,8 @@ from collections import Counter
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from elaswave.base.log import worker_log
-from elaswave.core.waiting import show_progress
+from elaswave.base.log import Notices, worker_log
+from elaswave.core.waiting import show_progress, wait_alone
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import seal
 from elaswave.launch.worker import successor
@@ -65,7 +65,7 @@ class Leader:
         self._answered: tuple[tuple[int, int, bool], Answer] | None = None  # and where in the script that was
         self._has_invited = False
         self._is_busy = False
-        self._told_of = ""
+        self._notices = Notices()
 
     def forget_state(self) -> None:
         """Forget the state that the successor has got, as what follows changes it in a way that it can't repeat."""
@@ -120,8 +120,7 @@ class Leader:
         The user is told once that the job waits for that successor.
         """
         view = loop.member.client.newest_view
-        if view.successor is not None and view.main != self._told_of:
-            self._told_of = view.main
+        if view.successor is not None and self._notices.claim(view.main):
             worker_log.info(WAITING)
         handover = Handover.of(view, loop.member.run_folder)
         if handover is not None and handover != self._handover:
@@ -136,15 +135,19 @@ class Leader:
         tells.
         """
         member = loop.member
-        while True:
-            is_coming = member.client.newest_view.successor is not None and not member.client.is_leaving
-            if (answer := handover.answer_to(name)) is not None or not is_coming:
-                return answer
+
+        def is_over() -> bool:
+            return member.client.newest_view.successor is None or handover.answer_to(name) is not None
+
+        def pause() -> None:
             try:
                 wait_a_moment(loop)
             except PeerLost:
                 if not member.has_finished:
                     loop.workers.recover()
+
+        wait_alone(member, is_over, pause)
+        return handover.answer_to(name)
 
 
 def _can_hand_over(loop: "Loop") -> bool:

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base import omissions
-from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
 from elaswave.script.loop.kind import Driver
@@ -98,7 +97,6 @@ class Inspector:
         self._counts_alike = False  # all workers had the same positions then
         self._num_inspected_steps = 0
         self._times_found = Counter[str]()
-        self._has_told = False
         self._num_entries = 0
         self.causes = Counter[str]()
         if self._is_on:
@@ -247,14 +245,13 @@ class Inspector:
             for path, times in self._times_found.items()
             if times >= TELL_AFTER and self.causes[path] >= TELL_SHARE * self._num_inspected_steps and path != NEW_CODE
         ]
-        if lasting and not self._has_told:
-            self._has_told = True
-            if self._loop.is_main:
-                worker_log.warning(
-                    f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
-                    "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
-                    "use numbers, tensors, lists and dicts: see docs/new_workers.md"
-                )
+        if lasting:
+            self._loop.hints.tell_any_script(
+                "no skips",
+                f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
+                "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
+                "use numbers, tensors, lists and dicts: see docs/new_workers.md",
+            )
 
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ ODD = {
 
 @pytest.fixture(autouse=True)
 def _nothing_is_told_yet(monkeypatch):
-    monkeypatch.setattr(omissions, "_told", set())
+    monkeypatch.setattr(omissions, "_notices", omissions.Notices(limit=omissions.TOLD_MAX))
 
 
 @pytest.mark.parametrize("name", ODD)

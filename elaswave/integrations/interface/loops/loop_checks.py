@@ -6,7 +6,7 @@ import weakref
 from types import CodeType
 from typing import TYPE_CHECKING, Any
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices
 from elaswave.config import Config, ScriptState
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
@@ -71,7 +71,7 @@ class LoopChecks:
         self._backward_name = backward_name
         self._place_of_backward = list[Any]()  # of the step's first one
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
-        self._told = set[str]()
+        self._notices = Notices()
 
     def begin_step(self) -> None:
         self._edits = {}
@@ -148,9 +148,7 @@ class LoopChecks:
             difference = NotElastic("the iterator", f"{path}, {script_loop.place}", *ADVANCED_IN_BODY)
             if this_worker.may_fall_back and not self._training.is_resumed:
                 raise difference
-            if path not in self._told:
-                self._told.add(path)
-                worker_log.warning(f"in step {self._training.job.step + 1}, {difference}")
+            self._notices.tell(path, f"in step {self._training.job.step + 1}, {difference}")
 
     def check_skipped(self, batch: int, skipped: int) -> None:
         """Raise NotElastic if a script that resumes with another step size skips the wrong number of batches.
