@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import CPU, PendingRead
 from elaswave.base.log import Notices, worker_log
+from elaswave.script.loop.status import Attempt
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.undo import Undo
 
@@ -123,7 +124,7 @@ class RunAhead:
         self._count()
         recomputation = self._recomputation
         self._recomputation = None
-        loop.status.is_recomputing = loop.status.is_silent = False
+        loop.status.attempt = Attempt.FIRST
         if recomputation is None:
             return
         loop.script.go_forward()
@@ -205,7 +206,7 @@ class RunAhead:
         """Return this worker's report for `after_restoring`. `has_left`: the script won't repeat the pending step."""
         loop = self._loop
         pending = self.pending
-        takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.boundaries.is_between_steps
+        takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps
         has_left = loop.status.is_left or loop.status.is_ending or not takes_steps
         recomputation = self._recomputation if pending is None else (pending.number, pending.weights_digest)
         return {"computed": recomputation and [*recomputation], "has_left": pending is not None and has_left}
@@ -223,7 +224,7 @@ class RunAhead:
             return True
         if self._recomputation is None:
             self._recomputation = computed
-            loop.status.is_recomputing = loop.status.is_silent = True
+            loop.status.attempt = Attempt.SILENT_REPETITION
             loop.script.note_forward(is_in_next_step=self.pending is not None)
             if loop.workers.is_first:
                 worker_log.info(f"the snapshot of step {computed.step} had not arrived, so that step is computed again")

@@ -464,7 +464,7 @@ class ShardedRuntime(Runtime):
     def replace_lost_save(self, step: Step, save: Callable[[], None]) -> None:
         """Call `save` if a failure has interrupted a background save. A new worker doesn't replay this."""
         if self._member.checkpoints.of_script.due_step == step.number and not self.is_catching_up:
-            self._loop.status.is_silent = False
+            self._loop.status.end_silence()
             with self._loop.replay.unrecorded():
                 save()
 

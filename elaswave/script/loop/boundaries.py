@@ -20,6 +20,7 @@ from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import Meeting
+from elaswave.script.loop.status import Stage
 from elaswave.script.loop.succession import leader, wait_a_moment
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
@@ -51,7 +52,6 @@ class Boundaries:
     """Runs the workers' meetings at the start and end of a training, and between steps, where members change.
 
     Attributes:
-        is_between_steps: the script asks for a step, and the workers have not agreed on who computes it.
         is_one_ahead: the script is in a loop, so it comes to a boundary at which new workers join, unless it breaks
             out.
     """
@@ -60,7 +60,7 @@ class Boundaries:
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
-        self.is_between_steps = False
+        self._status = loop.status
         self.is_one_ahead = False
         self.begins_later_training = False  # with the next loop, whose state only the first worker makes
         self._has_started_training = False
@@ -158,14 +158,12 @@ class Boundaries:
     def between_steps(self) -> None:
         """Let members leave and join, until all agree on who computes the next step."""
         self.is_one_ahead = True
-        catch_up = self._loop.ranks.catch_up
-        if catch_up.is_behind:
-            catch_up.is_behind = False
+        if self._loop.ranks.catch_up.enter_awaited_step():
             self._loop.admission.report_arrival()
             return
-        self.is_between_steps = True
+        self._status.stage = Stage.BETWEEN_STEPS
         self._until_agreed("continues", self._change_members)
-        self.is_between_steps = False
+        self._status.stage = Stage.SCRIPT
         if self._loop.ranks.owes_checkpoint:
             checkpoints.save_step(self._loop)
 
@@ -198,7 +196,7 @@ class Boundaries:
         """
         while True:
             self._loop.ranks.wait()
-            if self.is_between_steps:
+            if self._status.is_between_steps:
                 self._loop.ranks.choose_mode()
             try:
                 self._loop.engine.redistribute_state(is_new_view=False)
@@ -233,7 +231,7 @@ class Boundaries:
         activity += f" after step {self._member.step}"
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
-        snapshots = loop.ranks.snapshots if self.is_between_steps and loop.ranks.are_several else None
+        snapshots = loop.ranks.snapshots if self._status.is_between_steps and loop.ranks.are_several else None
         own_note = None
         if snapshots is not None:
             may_read = (
@@ -241,7 +239,7 @@ class Boundaries:
             )
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
         has_own_values = (
-            self.is_between_steps and not loop.status.is_recomputing
+            self._status.is_between_steps and not loop.status.is_recomputing
         )  # they are put forward behind that step
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
@@ -282,7 +280,7 @@ class Boundaries:
             self._member.agreed_epoch = self._member.entered_epoch
         must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
         self._had_news = must_inspect or bool(values_of_main) or any(evaluated) or any(unsettled)
-        if self._awaits_main or not self.is_between_steps:
+        if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(evaluated):
             loop.comparison.follow_evaluation()
@@ -360,7 +358,7 @@ class Boundaries:
         loop = self._loop
         if not self.lacks_ranks:
             return ""
-        if self.is_between_steps and loop.ranks.sharded.are_awaited:
+        if self._status.is_between_steps and loop.ranks.sharded.are_awaited:
             return "the script's loop needs all ranks"
         if loop.assignment.partners > 1 or loop.status.is_recomputing or self._member.step >= loop.epochs.last_step:
             return ""

@@ -44,10 +44,6 @@ def as_in_batch(loop: "Loop") -> Iterator[None]:
         yield
         return
     loop.replay.pause()
-    loop.status.is_computing = True
-    try:
-        with restoring(loop.generators.keys), loop.opening(0):
-            yield
-    finally:
-        loop.status.is_computing = False
+    with loop.status.computing(), restoring(loop.generators.keys), loop.opening(0):
+        yield
     loop.replay.resume()

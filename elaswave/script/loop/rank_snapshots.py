@@ -343,7 +343,7 @@ class RankSnapshots:
     def _is_beyond_step(self) -> bool:
         """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
         loop = self._loop
-        return loop.boundaries.is_between_steps or (self._is_behind_backward and loop.present_step is None)
+        return loop.status.is_between_steps or (self._is_behind_backward and loop.present_step is None)
 
     def _encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.

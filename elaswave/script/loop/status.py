@@ -1,6 +1,9 @@
 """The place of a worker in the loops of its script: the value that the parts of a loop share."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from elaswave.core.member import Member
 from elaswave.script.data.epochs import BatchPosition
@@ -28,6 +31,22 @@ class Cursor:
         return self.first_corrected_epoch, self.first_set_epoch, self.first_epoch_by_shards
 
 
+class Stage(Enum):
+    """What a worker is doing within its loop."""
+
+    SCRIPT = auto()  # it runs the script's code around a step's batches
+    BETWEEN_STEPS = auto()  # the script asks for a step, and the workers have not agreed on who computes it
+    BATCHES = auto()  # the script is in the loop over a step's batches
+
+
+class Attempt(Enum):
+    """Whether the present or next step is offered again, although all workers have run its code to its end."""
+
+    FIRST = auto()
+    SILENT_REPETITION = auto()  # no worker is told that it is the main one
+    SAVING_REPETITION = auto()  # the main worker replaces a checkpoint that the failure has interrupted
+
+
 class LoopStatus:
     """The place of this worker in the loops of its script, and its role there.
 
@@ -43,11 +62,7 @@ class LoopStatus:
         is_behind_loop: the script had gone on beyond its loop when the last step was committed.
         is_ending: the script has come to the end of its training.
         step_is_abandoned: a member has failed in this step, which will be offered again; nothing counts until then.
-        is_recomputing: the present or next step is offered again after a failure; all workers have run its code to its
-            end.
-        is_silent: no worker is told that it is the main one, as the step is recomputed.
         has_asked_for_main: the script has asked in the present step whether this is the main worker.
-        is_computing: the script is in the loop over a step's batches.
         open_batch: the number in its step of the batch that the script has got, if any.
         cursor: the values that decide the next step's samples and random numbers; only the loop changes them, and
             others call `Loop.move_to`.
@@ -70,11 +85,41 @@ class LoopStatus:
         self.is_behind_loop = False
         self.is_ending = False
         self.step_is_abandoned = False
-        self.is_recomputing = False
-        self.is_silent = False
+        self.stage = Stage.SCRIPT
+        self.attempt = Attempt.FIRST
         self.has_asked_for_main = False
-        self.is_computing = False
         self.open_batch: int | None = None
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Record that the script is in the loop over a step's batches."""
+        self.stage = Stage.BATCHES
+        try:
+            yield
+        finally:
+            if self.stage is Stage.BATCHES:  # a loop that the script has left may be closed much later
+                self.stage = Stage.SCRIPT
+
+    @property
+    def is_computing(self) -> bool:
+        return self.stage is Stage.BATCHES
+
+    @property
+    def is_between_steps(self) -> bool:
+        return self.stage is Stage.BETWEEN_STEPS
+
+    @property
+    def is_recomputing(self) -> bool:
+        return self.attempt is not Attempt.FIRST
+
+    @property
+    def is_silent(self) -> bool:
+        return self.attempt is Attempt.SILENT_REPETITION
+
+    def end_silence(self) -> None:
+        """Let the main worker write in the rest of a repeated step."""
+        if self.is_silent:
+            self.attempt = Attempt.SAVING_REPETITION
 
     @property
     def is_catching_up(self) -> bool:

@@ -200,11 +200,10 @@ class Step(SharedBatches):
             return
         sums = self._begin_pass()
         forms_before = forms_in(caller)
-        loop.status.is_computing = True
         try:
-            yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
+            with loop.status.computing():
+                yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
         finally:
-            loop.status.is_computing = False
             loop.collectives.end_pass()
         if loop.status.step_is_abandoned:
             if not self._has_handed_out:

@@ -9,6 +9,7 @@ the results of their collectives from their log.
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -48,22 +49,26 @@ UNLIKE = (
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 
+class Progress(Enum):
+    """How far a rank's replacement has come."""
+
+    NOT_AWAITED = auto()
+    ANNOUNCED = auto()  # the others wait for this process, and it knows their events
+    FOR_REAL = auto()  # it has passed the safe point, and has not joined yet
+    BEFORE_PASS = auto()  # it has joined, and has still to begin the pass in which the others wait
+
+
 class RankCatchUp:
     """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait.
 
     Attributes:
-        is_announced: the others wait for this process, and it knows their events.
-        is_for_real: this process has passed the safe point, and has not joined yet.
         wants_values: this process is at the safe point.
-        is_behind: this process has joined, and has still to begin the pass in which the others wait.
     """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.is_announced = False
-        self.is_for_real = False
+        self._progress = Progress.NOT_AWAITED
         self.wants_values = False
-        self.is_behind = False
         self._point: SafePoint | None = None
         self._package: Mapping[str, Any] = {}
         self._has_passed_update = False
@@ -80,7 +85,7 @@ class RankCatchUp:
         The events are left out in a pass and between steps, as a replacement comes to those places by itself.
         """
         loop = self._loop
-        is_between_steps = loop.status.is_computing or loop.boundaries.is_between_steps
+        is_between_steps = loop.status.is_computing or loop.status.is_between_steps
         return [
             loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
             "" if is_between_steps else loop.replay.unfinished_events(),
@@ -102,6 +107,14 @@ class RankCatchUp:
     # -- the side of the replacement ---------------------------------------------------------------------------
 
     @property
+    def is_announced(self) -> bool:
+        return self._progress in (Progress.ANNOUNCED, Progress.FOR_REAL)
+
+    @property
+    def is_for_real(self) -> bool:
+        return self._progress is Progress.FOR_REAL
+
+    @property
     def _step(self) -> int:
         step = self._loop.present_step
         return self._loop.member.step + 1 if step is None else step.number
@@ -109,7 +122,7 @@ class RankCatchUp:
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
         """Take the safe point and the events that the first survivor's `announcement` has returned, only once."""
         if not self.is_announced:
-            self.is_announced = True
+            self._progress = Progress.ANNOUNCED
             self._point = None if point is None else SafePoint(*point)
             if events:
                 self._loop.replay.follow_unfinished(events)
@@ -119,8 +132,7 @@ class RankCatchUp:
 
         In the second case it replays their steps like any new worker.
         """
-        self.is_announced = False
-        self.is_for_real = False
+        self._progress = Progress.NOT_AWAITED
         self.wants_values = False
         self._point = None
         self._loop.ranks.step_copies.end_use()
@@ -228,7 +240,7 @@ class RankCatchUp:
         self._take_gradients(place)
         self._take_values(package)
         loop.ranks.snapshots.schedules.restore(package["schedules"])
-        self.is_for_real = True
+        self._progress = Progress.FOR_REAL
         loop.replay.numbers.give(None)
         seal.end()
         if loop.ranks.own == 0 and successor.is_successor():
@@ -318,13 +330,20 @@ class RankCatchUp:
         loop.ranks.snapshots.adopt(self._point, package)
         self._take_gradients(place)
         if place["is_in_pass"]:
-            self.is_behind = True
             loop.collectives.adopt_log(place["log"])
             loop.buffers.adopt(place["buffers"])
         loop.replay.continue_unfinished()
         as_successor.note_joined()
         self._package = {}
         self.abandon()
+        if place["is_in_pass"]:
+            self._progress = Progress.BEFORE_PASS
+
+    def enter_awaited_step(self) -> bool:
+        """Return whether the others wait within the next step, so that this replacement begins it without a meeting."""
+        if is_awaited := self._progress is Progress.BEFORE_PASS:
+            self._progress = Progress.NOT_AWAITED
+        return is_awaited
 
 
 def _address_of(value: Any) -> int:

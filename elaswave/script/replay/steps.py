@@ -270,16 +270,14 @@ class ReplayedSteps:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
-        loop.status.is_computing = True
         try:
             for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
                 loop.assignment.current = number
                 loop.status.open_batch = number
                 loop.once.begin_stand_in()
-                with rng.restoring(loop.generators.keys):
+                with loop.status.computing(), rng.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:
-            loop.status.is_computing = False
             loop.status.open_batch = None
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
