@@ -516,6 +516,11 @@ class World:
             reason = "has gradients, which excludes tensor and context parallelism"
             raise NotElastic("a collective", "all_gather", reason, "detach its tensor, or train without those")
 
+    def warn(self, text: str) -> None:
+        """Warn on the main worker."""
+        if self._role.is_main():
+            log.warning(text)
+
     def tell(self, text: str) -> None:
         """Warn once, on the main worker."""
         if self._notices.is_due(text) and self._role.is_main():

@@ -115,7 +115,7 @@ class World(Protocol):
     def alone(self) -> AbstractContextManager[None]:
         """Return a context in which the script sees a single process."""
 
-    def tell(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         """Warn on the main worker."""
 
 
@@ -188,4 +188,4 @@ class StepSize:
         if size != asked:
             self.changes.append(PREMISE)
         if doubt := doubt_about(sizes, asked):
-            self._world.tell(doubt)
+            self._world.warn(doubt)

@@ -38,7 +38,7 @@ def keep_step_size(
             with world.alone():
                 accumulation = _accumulation_of_run(trainer, position, workers)
             if accumulation is None:
-                world.tell(UNKNOWN_ACCUMULATION.format(asked[1]))
+                world.warn(UNKNOWN_ACCUMULATION.format(asked[1]))
             args.gradient_accumulation_steps = accumulation or asked[1]
     kept = [trainer._train_batch_size, args.gradient_accumulation_steps]
     if kept == asked:
