@@ -9,7 +9,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
@@ -66,10 +66,11 @@ def _register_fork_handler() -> None:
     os.register_at_fork(after_in_child=lambda: ignore_signals_shared_with(_worker_log))
 
 
-def ignore_signals_shared_with(worker_log: SignalLog) -> None:
+def ignore_signals_shared_with(worker_log: SignalLog, *, is_of_loader: bool = False) -> None:
     """Make this process of the script ignore the signals that the worker gets, too.
 
-    Does nothing if the worker handles none.
+    Does nothing if the worker handles none. A process that `is_of_loader` obeys SIGTERM with status 0, as torch's
+    handler does: Python sends that at its exit, and torch would report any other end as an error.
     """
     global _worker_log
     if worker_log.numbers:
@@ -77,10 +78,10 @@ def ignore_signals_shared_with(worker_log: SignalLog) -> None:
         _worker_log = worker_log
         _ignored_counts.clear()
         for number in worker_log.numbers:
-            signal.signal(number, _on_signal)
+            signal.signal(number, partial(_on_signal, is_of_loader=is_of_loader))
 
 
-def _on_signal(number: int, frame: FrameType | None) -> None:
+def _on_signal(number: int, frame: FrameType | None, *, is_of_loader: bool) -> None:
     """Ignore a signal that the worker has got as well, but exit after `LINGER_S`; obey any other as by default."""
     for _ in range(round(SAME_SIGNAL_S / POLL_S)):
         if _has_reached_worker(number):
@@ -92,6 +93,8 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
         time.sleep(POLL_S)
     if number == signal.SIGINT:
         signal.default_int_handler(number, frame)
+    if number == signal.SIGTERM and is_of_loader:
+        os._exit(0)
     signal.signal(number, signal.SIG_DFL)
     os.kill(os.getpid(), number)
 

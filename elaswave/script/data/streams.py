@@ -65,7 +65,8 @@ class LoaderProcessInit:
 
     def __call__(self, number: int) -> None:
         die_with_parent(self._worker_pid)
-        child_signals.ignore_signals_shared_with(self._signal_log)  # torch has replaced the handler of SIGTERM
+        # torch has replaced the handler of SIGTERM
+        child_signals.ignore_signals_shared_with(self._signal_log, is_of_loader=True)
         if self._flushes_denormals:  # a process that is no fork has not inherited it
             flush(True)
         if self._script_init is not None:

@@ -86,6 +86,22 @@ def test_processes_of_the_script_pass_over_signals_to_all_and_heed_their_own(met
     assert (done.stdout, done.stderr) == (f"{-signal.SIGTERM}\n", "")
 
 
+OPEN_LOADER = """
+from torch.utils.data import DataLoader
+from elaswave.launch.worker import notices
+from elaswave.script.data.streams import LoaderProcessInit
+
+notices.leave_at_notice(lambda number: None)
+batches = iter(DataLoader(range(99), num_workers=1, worker_init_fn=LoaderProcessInit(None)))
+next(batches)
+"""
+
+
+def test_a_script_that_ends_within_an_epoch_gets_no_error_from_its_loaders_processes():
+    done = subprocess.run([sys.executable, "-c", OPEN_LOADER], capture_output=True, text=True, timeout=200)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 class Clock:
     now = 0.0
 
