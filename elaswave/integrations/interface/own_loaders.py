@@ -107,6 +107,7 @@ def loader_of_job(
         own_loader=own,
         own_rank=rank,
         reads_own=not _may_be_overwritten(),
+        is_new_worker=_is_new_worker(),
         make=hook.for_job,
         as_rank=as_rank,
         set_epoch=set_epoch,

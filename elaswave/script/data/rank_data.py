@@ -16,6 +16,7 @@ class RankData(IterableDataset):
         own_loader: the loader that the script has made in this process, and may go on changing.
         own_rank: the rank for which it has made that.
         reads_own: that rank's batches come from that loader, and not from a new one.
+        is_new_worker: another process has read that rank's earlier batches.
         make: returns a new loader of the rank that the script sees meanwhile.
         as_rank: returns the context in which the script sees a rank.
         set_epoch: tells a loader its epoch, as the framework does.
@@ -35,6 +36,7 @@ class RankData(IterableDataset):
     length: int | None
     repeats: bool
     reads_own: bool = True
+    is_new_worker: bool = False
     has_indices: bool = False
     are_alike: bool = False
     digest: str = ""

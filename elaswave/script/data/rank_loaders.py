@@ -32,6 +32,10 @@ HAS_CHANGED = (
     "the script's loader has changed since it was made, and the one that this worker makes for rank {rank} lacks that "
     "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/loaders.md"
 )
+LACKS_EPOCHS = (
+    "the script's loader carries a state from one epoch to the next, and this new worker has not read the earlier ones. "
+    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/loaders.md"
+)
 
 
 def compared(data: RankData) -> RankData:
@@ -146,6 +150,7 @@ class InterleavedRanks(Stream):
         self._own_beginning = -1, ""  # an epoch, and the digest of its first batch in the script's own loader
         self._compared_epoch: float = -1
         self._is_in_steps = False
+        self._may_lack_epochs = data.is_new_worker and not data.has_indices
         self.bookmarks = {}
 
     def size(self, epoch: int, needed: range) -> int | None:
@@ -173,6 +178,9 @@ class InterleavedRanks(Stream):
         number, rank = divmod(position[1], self._data.ranks)
         if self._is_in_steps:  # a replay needs only some batch
             self._present_rank = rank
+            if self._may_lack_epochs:
+                self._may_lack_epochs = False
+                self._warn_of_unread_epochs(epoch, rank)
             if not self._is_own(rank) and epoch > self._compared_epoch:
                 self._compare_own_loader(epoch, rank)
         batch = self._reader_of(rank).get((epoch, number))
@@ -182,6 +190,13 @@ class InterleavedRanks(Stream):
 
     def _is_own(self, rank: int) -> bool:
         return rank == self._data.own_rank and self._data.reads_own
+
+    def _warn_of_unread_epochs(self, epoch: int, rank: int) -> None:
+        """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
+        if epoch and not self.bookmarks.get(str(rank)):
+            first_digest = partial(_first_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
+            if first_digest() != first_digest():
+                worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
         """Warn, once, if a loader that is made now begins this epoch otherwise than the one that the script holds."""

@@ -26,10 +26,10 @@ def as_rank(rank):
     seen.rank = before
 
 
-def loaders_of(make, own_rank=0, repeats=False):
+def loaders_of(make, own_rank=0, repeats=False, **more):
     with as_rank(own_rank):
         own = make()
-    options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, "repeats": repeats}
+    options = {"as_rank": as_rank, "set_epoch": lambda *_: None, "length": None, "repeats": repeats, **more}
     data = compared(RankData(ranks=RANKS, own_loader=own, own_rank=own_rank, make=make, **options))
     seen.rows = []
     return InterleavedRanks(data, 7, lambda _: iter(()), RANKS), own
@@ -161,3 +161,24 @@ def test_a_survivor_warns_once_if_the_script_has_changed_its_own_loader(offset, 
     own.offset = offset
     assert [take(loaders, 0, 0), take(loaders, 1, 1), take(loaders, 2, 1)] == [offset, 4, 7]
     assert len(warnings) == bool(offset)
+
+
+class Continuing:
+    def __init__(self):
+        self.rows = itertools.count(seen.rank, RANKS)
+
+    def __iter__(self):
+        return itertools.islice(self.rows, 4)
+
+
+@pytest.mark.parametrize(
+    ("kind", "epoch", "is_new", "count"),
+    [(Continuing, 1, True, 1), (Continuing, 0, True, 0), (Continuing, 1, False, 0), (Strided, 1, True, 0)],
+)
+def test_a_new_worker_warns_once_if_its_loader_depends_on_earlier_epochs(kind, epoch, is_new, count, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(rank_loaders.worker_log, "warning", warnings.append)
+    loaders, _ = loaders_of(kind, is_new_worker=is_new)
+    loaders.begin_step((epoch, 0))
+    assert [loaders.get((epoch, number)) for number in (0, RANKS)] == [0, RANKS]
+    assert len(warnings) == count
