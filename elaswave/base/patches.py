@@ -75,6 +75,8 @@ class Patch:
         """Return why the installed release doesn't fit the patch, or None. This may import the targets' modules."""
         for target in self.targets:
             if not exists(target) and self._is_required(target):
+                if installed(self.package) is None:
+                    return f"is not installed, but elaswave's patch {self.name} needs it"
                 return f"has no {target.replace(':', '.')}, which elaswave's patch {self.name} needs"
         return self.changed_source()
 

@@ -111,6 +111,13 @@ def test_a_missing_target_is_one_error_with_the_release_to_install(target, monke
     assert (f"has no {target.replace(':', '.')}" in missing.found, untested.found) == (True, "torch 9.0 is not tested")
 
 
+def test_a_missing_package_is_not_taken_for_another_release(monkeypatch):
+    patch = replace(DECLARED[0][1], name="new", replaces=("torch.gone:Tensor",), tested="accelerate")
+    monkeypatch.setattr(patches, "installed", lambda package: None)
+    with pytest.raises(ConfigError, match=r"accelerate.* is not installed.*pip install 'accelerate"):
+        patch.check()
+
+
 def test_a_patch_that_is_first_used_at_shutdown_refuses_no_release():
     code = """
 import os
