@@ -95,7 +95,7 @@ class Collectives:
         assert loop is not None
         if loop.status.is_computing and not loop.is_catching_up:
             if is_of_script:
-                loop.collectives.note_script_call()
+                loop.collectives.note_script_call(call)
             if is_of_script and loop.collectives.were_imitated:
                 self._world.tell(corrections.REAL_COLLECTIVES)
             exchange.check_storable(call, value)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass
+from elaswave.script.loop.stored_ranks import StoredRanks
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ class BatchCollectives:
         self._are_of_script = False  # its own code calls some, and may keep what they return
         self._own_size = 0  # these two as the calls of this worker have shown them
         self._has_script_called = False
+        self._stored_ranks = StoredRanks(loop)
         self._batch: OpenBatch | None = None
         self._knowledge = dict[Place, Knowledge]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
@@ -196,9 +198,10 @@ class BatchCollectives:
         """Whether the script has ended the work of a batch, and not begun that of the next."""
         return self._batch is None or not self._batch.has_begun
 
-    def note_script_call(self) -> None:
+    def note_script_call(self, call: str) -> None:
         """Record that the script's own code has called a collective in a batch, and so may keep its result."""
         self._has_script_called = True
+        self._stored_ranks.has_gathered |= "gather" in call.partition(" ")[0]
 
     def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
         """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
@@ -297,7 +300,9 @@ class BatchCollectives:
         """Return this worker's input to `review`; None if it knows of no collectives in batches."""
         has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
         size = self.size or self._own_size
-        return [size, self._has_script_called, has_guesses, self._has_results] if size else None
+        if not size:
+            return None
+        return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
 
     def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
         """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
@@ -307,7 +312,8 @@ class BatchCollectives:
         """
         if not any(reports):
             return None
-        sizes, of_script, guessed, _ = zip(*filter(None, reports), strict=True)
+        sizes, of_script, guessed, stored_ranks, _ = zip(*filter(None, reports), strict=True)
+        self._stored_ranks.review(stored_ranks)
         has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
         knowledge = self._settle_rounds() if any(guessed) else {}

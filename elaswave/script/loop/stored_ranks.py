@@ -1,0 +1,58 @@
+"""Finds a rank that a model has stored, if its batches gather the values of all ranks.
+
+Such a model finds its own part of the result by that number. A survivor would use its own in a failed rank's batch.
+"""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from elaswave.base.log import worker_log
+from elaswave.errors import NotElastic
+from elaswave.launch.worker.exit_report import this_worker
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+STORED_RANK = (
+    "holds each worker's rank, and batches gather from all ranks. If the loss uses it, a worker that computes another "
+    "rank's batch gets wrong gradients",
+    "call torch.distributed.get_rank() in the batch, and don't store the result",
+)
+
+
+class StoredRanks:
+    """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.has_gathered = False
+        self._is_done = False
+
+    def report(self) -> list[str] | None:
+        """Return the attributes of the kept modules that equal this worker's rank, if the comparison is due."""
+        if self._is_done or not self.has_gathered:
+            return None
+        rank = self._loop.assignment.turn
+        return [
+            f"{path}.{name}"
+            for model in self._loop.kept.modules
+            for path, module in model.named_modules(prefix=type(model).__name__)
+            for name, value in vars(module).items()
+            if type(value) is int and value == rank
+        ]
+
+    def review(self, reports: Sequence[Sequence[str] | None]) -> None:
+        """Warn of an attribute that all workers report; raise NotElastic if the script should and can fall back.
+
+        It needn't if survivors wait for a replacement, as in a script's own loop.
+        """
+        self._is_done = self.has_gathered
+        if len(reports) < 2 or not all(reports):
+            return
+        if paths := set[str].intersection(*({*(report or ())} for report in reports)):
+            ranks = self._loop.ranks
+            refusal = NotElastic("the attribute", min(paths), *STORED_RANK)
+            if this_worker.is_unedited and this_worker.may_fall_back and not (ranks.size or ranks.sharded.size):
+                raise refusal
+            if self._loop.workers.is_first:
+                worker_log.warning(str(refusal))

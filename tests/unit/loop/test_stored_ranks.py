@@ -1,0 +1,48 @@
+"""A model that has stored its rank, and gathers in its batches, is not taken over in silence."""
+
+from types import SimpleNamespace
+
+import pytest
+from torch import nn
+
+from elaswave.errors import NotElastic
+from elaswave.script.loop import stored_ranks
+from elaswave.script.loop.batch_collectives import BatchCollectives
+
+
+def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_back=True, real_ranks=0):
+    warnings, workers = [], []
+    monkeypatch.setattr(stored_ranks.worker_log, "warning", warnings.append)
+    monkeypatch.setattr(stored_ranks, "this_worker", SimpleNamespace(is_unedited=True, may_fall_back=may_fall_back))
+    for rank, value in enumerate(values):
+        model = nn.Sequential(nn.Linear(1, 1), nn.Softmax(0))
+        model[1].place = value
+        loop = SimpleNamespace(
+            assignment=SimpleNamespace(turn=rank),
+            kept=SimpleNamespace(modules=[model]),
+            ranks=SimpleNamespace(size=real_ranks, sharded=SimpleNamespace(size=0)),
+            workers=SimpleNamespace(is_first=not rank),
+        )
+        workers.append(BatchCollectives(loop))
+        workers[-1].size = len(values)
+        workers[-1].note_script_call(f"{call} at gather.py:1")
+    for _ in range(2):
+        reports = [worker.report() for worker in workers]
+        for worker in workers:
+            worker.review(reports)
+    return warnings
+
+
+def test_a_frameworks_loop_falls_back(monkeypatch):
+    with pytest.raises(NotElastic, match=r"Sequential\.1\.place.*holds each worker's rank"):
+        warnings_of(monkeypatch)
+
+
+@pytest.mark.parametrize("case", [{"may_fall_back": False}, {"real_ranks": 2}])
+def test_a_run_that_has_trained_or_waits_for_its_ranks_is_warned_once(case, monkeypatch):
+    assert len(warnings_of(monkeypatch, **case)) == 1
+
+
+@pytest.mark.parametrize("case", [{"values": (1, 1)}, {"values": (False, True)}, {"values": (0,)}, {"call": "reduce"}])
+def test_other_numbers_and_other_collectives_pass(case, monkeypatch):
+    assert not warnings_of(monkeypatch, **case)
