@@ -297,7 +297,7 @@ LIGHTNING_INTERNALS = Patch(
         "_backward_sync_control}",
         "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector._loaded_checkpoint",
         "lightning.pytorch.core.module:LightningModule.{_current_fx_name, _device, _device_mesh, "
-        "_on_before_batch_transfer}",
+        "_metric_attributes, _on_before_batch_transfer}",
         "lightning.pytorch.loops.loop:_Loop.{_restarting, _loaded_from_state_dict, _resuming_from_checkpoint}",
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher, "
         "_data_source}",

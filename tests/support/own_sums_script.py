@@ -139,10 +139,19 @@ def with_lightning():
             self.net = Net()
             self.counts = Counts()
             self.metric = torchmetrics.SumMetric().to(DEVICE)
+            self.logged = torchmetrics.SumMetric().to(DEVICE)
+
+        def get_extra_state(self):
+            return {"decay": 0.5}
+
+        def set_extra_state(self, state):
+            assert state == {"decay": 0.5}
 
         def training_step(self, batch, index):
             self.counts.add(batch["x"])
             self.metric.update(batch["x"])
+            self.logged(batch["x"])
+            self.log("logged", self.logged)  # Lightning finds such an object by its address
             die_once(self.global_step + 1, "batch")
             return self.net(batch["x"])
 

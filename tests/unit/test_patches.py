@@ -114,7 +114,7 @@ def test_a_missing_target_is_one_error_with_the_release_to_install(target, monke
 def test_a_missing_package_is_not_taken_for_another_release(monkeypatch):
     patch = replace(DECLARED[0][1], name="new", replaces=("torch.gone:Tensor",), tested="accelerate")
     monkeypatch.setattr(patches, "installed", lambda package: None)
-    with pytest.raises(ConfigError, match=r"accelerate.* is not installed.*pip install 'accelerate"):
+    with pytest.raises(ConfigError, match=r"accelerate.* is not installed.*pip install .*accelerate"):
         patch.check()
 
 

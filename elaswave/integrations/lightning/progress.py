@@ -83,7 +83,7 @@ class Progress:
         if self._is_sharded:
             del checkpoint["state_dict"]
         weights = {} if self._is_sharded else self._trainer.lightning_module.state_dict()
-        kept = {_memory_identity(weight): name for name, weight in weights.items()}
+        kept = {_memory_identity(weight): name for name, weight in weights.items() if torch.is_tensor(weight)}
 
         def with_weight_reference(value: Any) -> Any:
             is_kept = isinstance(value, torch.Tensor) and value.numel() and kept and _memory_identity(value) in kept

@@ -46,7 +46,8 @@ class OtherModules:
 
 
 def _digest(module: torch.nn.Module) -> int:
-    return digest_of_all({name: flat(tensor).float() for name, tensor in module.state_dict().items()})
+    state = module.state_dict()  # `get_extra_state` may add any value
+    return digest_of_all({name: flat(value).float() for name, value in state.items() if torch.is_tensor(value)})
 
 
 class LogChunks:

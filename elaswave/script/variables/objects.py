@@ -39,6 +39,7 @@ SCRIPT_VARIABLES = Patch(
 
 PRODUCT = __name__.partition(".")[0]
 PRODUCT_PREFIX = f"{PRODUCT}."
+METRICS_BY_ID = "_metric_attributes"  # a cache of a LightningModule, whose keys are addresses in this process
 LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
@@ -185,6 +186,8 @@ def attributes_of(thing: Any) -> dict[str, Any]:
         attributes = dict(object.__getattribute__(thing, "__dict__"))
     except Exception:  # it has none, or a proxy has a property in its place
         attributes = {}
+    if METRICS_BY_ID in attributes:
+        del attributes[METRICS_BY_ID]
     if names := _results_of(kind):
         return {name: value for name, value in attributes.items() if name in names}
     if issubclass(kind, types.ModuleType):
