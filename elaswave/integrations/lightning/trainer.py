@@ -57,7 +57,7 @@ from elaswave.integrations.lightning.step_ends import keeping_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.validation import divided
 from elaswave.integrations.lightning.world import DividedPrediction, InWorld, name_backend, run_reduction
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.job import Job
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -415,7 +415,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
         step_log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
         self.runtime.follow_monitors(steering_metrics(trainer))
-        self.lightning_module.log = step_log.log
+        self.lightning_module.log = in_place_of(self.lightning_module, "log", step_log.log)
         self.slots = Slots(trainer, self.runtime, self.workers, step_log, self.__rows)
         self.__limits.enter_context(self.slots.installed())
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)

@@ -12,11 +12,29 @@ MARKED_MAX = 1024  # entries of a dict, or elements of a tensor; larger ones are
 MARKED_DEPTH = 4
 
 
+class _Override(partial):
+    """A function in place of one object's method. A pickled or deeply copied object gets its class's method back."""
+
+    place: tuple[Any, str]
+
+    def __reduce__(self) -> Any:
+        return getattr, self.place  # as for a bound method; the new object has no attributes of its own by then
+
+
+def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
+    """Return a function to assign in place of a method, so that the script can still pickle and copy the object."""
+    override = _Override(function)
+    override.place = owner, name
+    return override
+
+
 @contextmanager
 def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
     """Give an object these attributes in this context, and restore its own afterwards."""
     before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
-    vars(owner).update(attributes)
+    for name, value in attributes.items():
+        is_method = type(value) is partial and hasattr(type(owner), name)
+        vars(owner)[name] = in_place_of(owner, name, value) if is_method else value
     try:
         yield
     finally:
