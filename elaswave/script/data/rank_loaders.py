@@ -33,7 +33,7 @@ HAS_CHANGED = (
     "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/loaders.md"
 )
 LACKS_EPOCHS = (
-    "the script's loader carries a state from one epoch to the next, and this new worker has not read the earlier ones. "
+    "the script's loader carries a state from one epoch to the next, and this new worker has not read earlier ones. "
     "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/loaders.md"
 )
 
