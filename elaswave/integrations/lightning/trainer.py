@@ -608,9 +608,13 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
-        self.__write_on_main(
-            lambda: self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
-        )
+
+        def write() -> None:
+            # Hyperparameters may lead to the Trainer, which holds the job. It is saved as None, as a module's is.
+            with replaced(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
+                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+
+        self.__write_on_main(write)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         self.__write_on_main(lambda: self.checkpoint_io.remove_checkpoint(filepath))

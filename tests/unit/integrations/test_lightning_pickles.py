@@ -32,3 +32,13 @@ def test_their_copies_have_nothing_of_the_job(tmp_path):
     for callback, module in copies:
         assert module.log.__self__ is module
         assert callback.check_monitor_top_k.__self__ is callback
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_hyperparameters_may_lead_to_the_trainer(tmp_path):
+    module = boring.BoringModel()
+    module.hparams["callbacks"] = held = [callbacks.TQDMProgressBar(), callbacks.ModelCheckpoint(tmp_path, "saved")]
+    options = {"max_steps": 2, "limit_val_batches": 0, "logger": False}
+    lightning.Trainer(strategy=elastic_lightning.NAME, callbacks=held, **options).fit(module)
+    saved = torch.load(tmp_path / "saved.ckpt", weights_only=False)
+    assert [*map(type, saved["hyper_parameters"]["callbacks"])] == [*map(type, held)]
