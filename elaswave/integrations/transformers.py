@@ -29,13 +29,9 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
-from elaswave.integrations.trainer.attributes import overrides, replaced
-from elaswave.integrations.trainer.checkpoint_shards import (
-    finished_checkpoint,
-    mark_as_being_written,
-    shards_in,
-    writing_own_files,
-)
+from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in
+from elaswave.integrations.trainer.checkpoints import Checkpoints
 from elaswave.integrations.trainer.data import EpochData, position_without_skip
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
@@ -57,9 +53,6 @@ from elaswave.script.loop.step import Step
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide_launcher()  # before a script makes its TrainingArguments
-
-HOW_TO_RESUME = "To resume, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
-SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
 
 
 def name_tensorboard_folder(callbacks: Iterable[Any], output_dir: str) -> None:
@@ -103,6 +96,7 @@ class Elastic(_AnyTrainer):
         self.__steps: Any = iter(())
         self.__is_training = False
         self.__computation: Any = None
+        self.__progress: Any = None
         rollouts.prepare_construction(self, args)
         role.pass_barrier()
         super().__init__(model, args, *rest, **more)
@@ -143,7 +137,7 @@ class Elastic(_AnyTrainer):
 
     @property
     def __scales(self) -> Scales:
-        return next(callback for callback in self.callback_handler.callbacks if isinstance(callback, Scales))
+        return Scales.of(self)
 
     @property
     def __runtime(self) -> Runtime:
@@ -309,18 +303,8 @@ class Elastic(_AnyTrainer):
         stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
         job.keep(*(part for part in stateful if part is not None), *sharded_models or ())
         self.__scales.attach_to(job)
-        is_resumed_here = resume is not None and Path(resume).resolve() == self.__checkpoint_folder.resolve()
-        runtime.saved_step = self.state.global_step if is_resumed_here else 0
-        if self.args.save_strategy != "no":
-            has_shards = self.__sharded_files is not None and not self.args.save_only_model
-            runtime.own_folder(self.args.output_dir, has_shards=has_shards)
-        can_resume = self.__sharding is None or not self.__sharding.is_tensor_parallel  # else the job saves at a stop
-        if self.args.save_strategy != "no" and can_resume:
-            if self.__sharded_files is None:
-                job.on_stop(self.__save_at_stop)
-            else:
-                ShardedRuntime(job).on_stop(self.__save_shards_at_stop)
-            runtime.advise(f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}")
+        can_resume = self.__sharding is None or not self.__sharding.is_tensor_parallel
+        self.__checkpoints.begin_training(resume, can_resume=can_resume)
         loader = self.__data.loader
         self.__data.seed_sampler(self.args)
         corrections = self.__data.corrections(self.args, self.__scales.step_size)
@@ -487,6 +471,18 @@ class Elastic(_AnyTrainer):
 
     # -- files -------------------------------------------------------------------------------------------------
 
+    @property
+    def __checkpoints(self) -> Checkpoints:
+        return Checkpoints(
+            trainer=self,
+            job=self.__job,
+            files=self.__sharded_files,
+            computation=self.__computation,
+            progress=self.__progress,
+            update_role=self.__update_role,
+            write_stock_files=super()._save_checkpoint,
+        )
+
     def _load_from_checkpoint(self, checkpoint: str, *args: Any, **more: Any) -> None:
         """Load a checkpoint's weights, unless they are sharded here or in the checkpoint.
 
@@ -512,31 +508,7 @@ class Elastic(_AnyTrainer):
             super()._load_from_checkpoint(checkpoint)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        """Save a checkpoint. A script's own way to save the model runs on every rank, and the rest on the main one."""
-        self.store_flos()
-        has_own_way = bool(launched.unedited_script) and overrides(self, "save_model", "_save")
-        self.__save_on_main(model, trial, has_model=has_own_way and self.__save_model_on_all())
-        leave_if_abandoned(self.__job)
-
-    def __save_model_on_all(self) -> bool:
-        """Call `save_model` for a checkpoint on every worker, once that is marked as unfinished, and wait for all.
-
-        Returns whether this worker can rely on the model's files if it writes the rest. One that has only become the
-        main worker since can't, unless the model is sharded: a failure then repeats the whole step.
-        """
-        folder = self.__checkpoint_folder
-        files = self.__sharded_files
-        with nullcontext() if files is None else files.for_checkpoint():
-            if is_main := role.claim_main_task():
-                self.__runtime.confirm_owner()
-                mark_as_being_written(folder)
-            self.__update_role()
-            role.pass_barrier()
-            self.save_model(str(folder), _internal_call=True)
-        role.pass_barrier()
-        world.wait_for_workers()
-        leave_if_abandoned(self.__job)
-        return is_main or files is not None
+        self.__checkpoints.save(model, trial)
 
     def __replace_lost_checkpoint(self, model: Any, step: Step, trial: Any) -> None:
         """Save a checkpoint if a failure has interrupted the background write of the last one's shards.
@@ -544,31 +516,6 @@ class Elastic(_AnyTrainer):
         A new worker doesn't replay this, so callbacks aren't told of it.
         """
         ShardedRuntime(self.__job).replace_lost_save(step, partial(self._save_checkpoint, model, trial))
-
-    def __save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False, has_model: bool = False) -> None:
-        """Save a checkpoint: the main worker writes the Trainer's files, and each worker adds its shard, if any.
-
-        If the main worker fails meanwhile, the next one writes. With `has_model`, `save_model` has run already.
-        """
-        self.__scales.update_from_job()
-
-        def save_checkpoint() -> dict[str, Any]:
-            self.__update_role()
-            with replaced(self, save_model=lambda *_, **__: None) if has_model else nullcontext():
-                self.__write_checkpoint(model, trial)
-            return {name: getattr(self.state, name) for name in SET_BY_SAVING}
-
-        if (files := self.__sharded_files) is None:
-            vars(self.state).update(self.__job.on_main(save_checkpoint) or {})
-            self.__runtime.saved_step = self.state.global_step
-            return
-        folder = self.__checkpoint_folder
-        saved = dict[str, Any]()
-        files.save_checkpoint(
-            lambda: saved.update(save_checkpoint()), folder, is_at_stop=is_at_stop, has_model=has_model
-        )
-        vars(self.state).update(self.__job.on_main(lambda: saved) or {})
-        files.save_shards(folder, is_at_stop=is_at_stop)
 
     def save_model(self, output_dir: str | None = None, *args: Any, **more: Any) -> None:
         """Save the model as the Trainer does. With a sharded model all workers must call this, as with FSDP."""
@@ -600,48 +547,6 @@ class Elastic(_AnyTrainer):
     def _load_best_model(self) -> None:
         if not self.__is_best_loaded:
             super()._load_best_model()
-
-    def __save_at_stop(self) -> str:
-        """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
-        self.__scales.update_from_job()
-        if not self.__is_saved():
-            with role.working_alone(as_main=True):
-                self.__write_checkpoint(self.model_wrapped, None)
-        return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
-
-    def __save_shards_at_stop(self) -> str:
-        """Save the last step of a sharded model when the job was told to stop. All workers call this."""
-        runtime = ShardedRuntime(self.__job)
-        runtime.wait_for_saves()
-        if not any(runtime.gather_at_stop(self.__is_saved())):
-            self.__save_on_main(self.model_wrapped, None, is_at_stop=True)
-        return f"{HOW_TO_RESUME} {self.__checkpoint_folder}"
-
-    def __is_saved(self) -> bool:
-        """Return whether the present step has a complete checkpoint already.
-
-        A stop must not write over it: a kill follows soon, and it may be the only checkpoint.
-        """
-        saved_step = self.__runtime.saved_step
-        return 0 < saved_step == self.state.global_step and self.__checkpoint_folder.is_dir()
-
-    @property
-    def __checkpoint_folder(self) -> Path:
-        return Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
-
-    def __write_checkpoint(self, model: Any, trial: Any) -> None:
-        """Write the Trainer's own files of a checkpoint on this worker, with kept generations and other changed models.
-
-        The checkpoint is marked as unfinished meanwhile.
-        """
-        self.__runtime.confirm_owner()
-        has_shards = self.__sharded_files is not None and not self.args.save_only_model
-        with writing_own_files(self.__checkpoint_folder, has_shards=has_shards), world.alone():
-            if self.__computation is not None:
-                self.__computation.save(self.__checkpoint_folder)
-                if not self.args.save_only_model:
-                    self.__progress.save_other_models(self.__checkpoint_folder)
-            super()._save_checkpoint(model, trial)
 
 
 class Trainer(Elastic, transformers.Trainer):

@@ -34,7 +34,6 @@ from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
-from elaswave.integrations.interface.loops.position_file import POSITION_FILE, read_position, write_position
 from elaswave.integrations.interface.loops.prepared_loader import Loader
 from elaswave.integrations.interface.own_loaders import divides_itself, has_stream, without_own_iteration
 from elaswave.integrations.interface.releases import check_releases
@@ -431,7 +430,7 @@ class Accelerator(accelerate.Accelerator):
                 super().save_state(str(folder), *args, **more)
             if staging is not None:
                 _link_entries(staging, folder)
-            write_position(folder, self.__training.state())
+            checkpoints.write_position(folder, self.__training.state())
             self.__runtime.confirm_owner()
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
@@ -493,8 +492,8 @@ class Accelerator(accelerate.Accelerator):
             updates.finish(Path(folder))
             if self.__sharded is not None:
                 self.__sharded.load(Path(folder), models, optimizers)
-            if is_resuming and Path(folder, POSITION_FILE).is_file():
-                self.__training.resume(read_position(Path(folder)))
+            if is_resuming and Path(folder, checkpoints.POSITION_FILE).is_file():
+                self.__training.resume(checkpoints.read_position(Path(folder)))
 
         # The hook gets the folder that accelerate has chosen.
         with self.register_load_state_pre_hook(resume), self.__without_sharded_states():

@@ -1,5 +1,6 @@
-"""Chooses where `save_state` writes, so that a killed writer leaves no partial checkpoint, and has deleted none."""
+"""The folders that `save_state` writes. A killed writer leaves no partial checkpoint, and has deleted none."""
 
+import json
 import re
 import shutil
 import tempfile
@@ -7,14 +8,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 
 from elaswave.base.files import move_file
+from elaswave.errors import ConfigError
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import folders, updates
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
+POSITION_FILE = "elaswave.json"  # the position of the training, beside the states that Accelerate saves
+POSITION_FORMAT = 1
 
 
 class SaveCount:
@@ -93,6 +98,19 @@ def add_files(source: Path, final: Path) -> None:
         unfinished = target.with_name(f".{target.name}-{folders.unique_name()}")
         shutil.copyfile(file, unfinished)
         move_file(unfinished, target)
+
+
+def write_position(folder: Path, state: dict[str, Any]) -> None:
+    (folder / POSITION_FILE).write_text(json.dumps({"format": POSITION_FORMAT, **state}))
+
+
+def read_position(folder: Path) -> dict[str, Any]:
+    """Read the position of the training from a checkpoint's folder; raise ConfigError for an unknown format."""
+    state = json.loads((folder / POSITION_FILE).read_text())
+    if (number := state.get("format", POSITION_FORMAT)) != POSITION_FORMAT:
+        why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"
+        raise ConfigError("a checkpoint", str(folder), why)
+    return state
 
 
 def _staging_parents(final: Path, *, is_numbered: bool) -> list[Path]:

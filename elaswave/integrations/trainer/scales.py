@@ -37,6 +37,10 @@ class Scales(TrainerCallback, ExportableState):
     def state(self) -> dict[str, Any]:
         return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
 
+    @staticmethod
+    def of(trainer: Any) -> "Scales":
+        return next(callback for callback in trainer.callback_handler.callbacks if isinstance(callback, Scales))
+
     def attach_to(self, job: Job) -> None:
         self._job = job
 

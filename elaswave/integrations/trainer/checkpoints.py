@@ -1,0 +1,157 @@
+"""Saves a Trainer's checkpoints in a job: who writes what, who succeeds a failed writer, and what a stop saves."""
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.trainer.attributes import overrides, replaced
+from elaswave.integrations.trainer.checkpoint_shards import mark_as_being_written, writing_own_files
+from elaswave.integrations.trainer.progress import Progress
+from elaswave.integrations.trainer.scales import Scales
+from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
+from elaswave.job import Job
+
+if TYPE_CHECKING:
+    from elaswave.integrations.trainer.sharded_files import ShardedFiles
+
+HOW_TO_RESUME = "To resume, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
+SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
+
+
+@dataclass(frozen=True, kw_only=True)
+class Checkpoints:
+    """Saves the checkpoints of a Trainer's present or last training.
+
+    Attributes:
+        files: None unless the model is sharded.
+        update_role: tells the callbacks whether this is the main worker.
+        write_stock_files: the Trainer's own `_save_checkpoint`.
+    """
+
+    trainer: Any
+    job: Job
+    files: "ShardedFiles | None"
+    computation: TrainerSteps | None
+    progress: Progress | None
+    update_role: Callable[[], None]
+    write_stock_files: Callable[[Any, Any], None]
+
+    @property
+    def _runtime(self) -> Runtime:
+        return Runtime(self.job)
+
+    def begin_training(self, resumed: str | None, *, can_resume: bool) -> None:
+        """Claim the output folder, and save there at a stop. Unless the Trainer `can_resume`, the job saves then."""
+        runtime = self._runtime
+        args = self.trainer.args
+        is_resumed_here = resumed is not None and Path(resumed).resolve() == self._folder.resolve()
+        runtime.saved_step = self.trainer.state.global_step if is_resumed_here else 0
+        if args.save_strategy == "no":
+            return
+        runtime.own_folder(args.output_dir, has_shards=self.files is not None and not args.save_only_model)
+        if not can_resume:
+            return
+        if self.files is None:
+            self.job.on_stop(self._save_at_stop)
+        else:
+            ShardedRuntime(self.job).on_stop(self._save_shards_at_stop)
+        runtime.advise(f"{HOW_TO_RESUME} the newest checkpoint in {args.output_dir}")
+
+    def save(self, model: Any, trial: Any) -> None:
+        """Save a checkpoint. A script's own way to save the model runs on every rank, and the rest on the main one."""
+        self.trainer.store_flos()
+        has_own_way = bool(launched.unedited_script) and overrides(self.trainer, "save_model", "_save")
+        self._save_on_main(model, trial, has_model=has_own_way and self._save_model_on_all())
+        leave_if_abandoned(self.job)
+
+    def _save_model_on_all(self) -> bool:
+        """Call `save_model` for a checkpoint on every worker, once that is marked as unfinished, and wait for all.
+
+        Returns whether this worker can rely on the model's files if it writes the rest. One that has only become the
+        main worker since can't, unless the model is sharded: a failure then repeats the whole step.
+        """
+        folder = self._folder
+        files = self.files
+        with nullcontext() if files is None else files.for_checkpoint():
+            if is_main := role.claim_main_task():
+                self._runtime.confirm_owner()
+                mark_as_being_written(folder)
+            self.update_role()
+            role.pass_barrier()
+            self.trainer.save_model(str(folder), _internal_call=True)
+        role.pass_barrier()
+        world.wait_for_workers()
+        leave_if_abandoned(self.job)
+        return is_main or files is not None
+
+    def _save_on_main(self, model: Any, trial: Any, *, is_at_stop: bool = False, has_model: bool = False) -> None:
+        """Save a checkpoint: the main worker writes the Trainer's files, and each worker adds its shard, if any.
+
+        If the main worker fails meanwhile, the next one writes. With `has_model`, `save_model` has run already.
+        """
+        Scales.of(self.trainer).update_from_job()
+
+        def save_checkpoint() -> dict[str, Any]:
+            self.update_role()
+            with replaced(self.trainer, save_model=lambda *_, **__: None) if has_model else nullcontext():
+                self._write_checkpoint(model, trial)
+            return {name: getattr(self.trainer.state, name) for name in SET_BY_SAVING}
+
+        if (files := self.files) is None:
+            vars(self.trainer.state).update(self.job.on_main(save_checkpoint) or {})
+            self._runtime.saved_step = self.trainer.state.global_step
+            return
+        folder = self._folder
+        saved = dict[str, Any]()
+        files.save_checkpoint(
+            lambda: saved.update(save_checkpoint()), folder, is_at_stop=is_at_stop, has_model=has_model
+        )
+        vars(self.trainer.state).update(self.job.on_main(lambda: saved) or {})
+        files.save_shards(folder, is_at_stop=is_at_stop)
+
+    def _save_at_stop(self) -> str:
+        """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
+        Scales.of(self.trainer).update_from_job()
+        if not self._is_saved():
+            with role.working_alone(as_main=True):
+                self._write_checkpoint(self.trainer.model_wrapped, None)
+        return f"{HOW_TO_RESUME} {self._folder}"
+
+    def _save_shards_at_stop(self) -> str:
+        """Save the last step of a sharded model when the job was told to stop. All workers call this."""
+        runtime = ShardedRuntime(self.job)
+        runtime.wait_for_saves()
+        if not any(runtime.gather_at_stop(self._is_saved())):
+            self._save_on_main(self.trainer.model_wrapped, None, is_at_stop=True)
+        return f"{HOW_TO_RESUME} {self._folder}"
+
+    def _is_saved(self) -> bool:
+        """Return whether the present step has a complete checkpoint already.
+
+        A stop must not write over it: a kill follows soon, and it may be the only checkpoint.
+        """
+        saved_step = self._runtime.saved_step
+        return 0 < saved_step == self.trainer.state.global_step and self._folder.is_dir()
+
+    @property
+    def _folder(self) -> Path:
+        return Path(self.trainer.args.output_dir, f"checkpoint-{self.trainer.state.global_step}")
+
+    def _write_checkpoint(self, model: Any, trial: Any) -> None:
+        """Write the Trainer's own files of a checkpoint on this worker, with kept generations and other changed models.
+
+        The checkpoint is marked as unfinished meanwhile.
+        """
+        self._runtime.confirm_owner()
+        has_shards = self.files is not None and not self.trainer.args.save_only_model
+        with writing_own_files(self._folder, has_shards=has_shards), world.alone():
+            if self.computation is not None:
+                self.computation.save(self._folder)
+            if self.progress is not None and not self.trainer.args.save_only_model:
+                self.progress.save_other_models(self._folder)
+            self.write_stock_files(model, trial)
