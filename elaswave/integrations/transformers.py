@@ -9,6 +9,7 @@ callbacks, evaluation and checkpoint, and the job offers it again.
 """
 
 import copy
+import dataclasses
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -28,12 +29,14 @@ from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
+from elaswave.integrations.sharding.fsdp_plugin import remove_plugin
 from elaswave.integrations.trainer.arguments import check_arguments, check_assigned_methods, refuse_split_batches
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.checkpoint_shards import finished_checkpoint, shards_in
 from elaswave.integrations.trainer.checkpoints import Checkpoints
 from elaswave.integrations.trainer.data import EpochData, position_without_skip
 from elaswave.integrations.trainer.evaluation import evaluate
+from elaswave.integrations.trainer.fsdp_state import FsdpState, as_sharded, without_fsdp
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
 from elaswave.integrations.trainer.loaders import Preparation, hook_of, loader_for_job
 from elaswave.integrations.trainer.model_parallel import check_early_evaluation, create_accelerator
@@ -99,7 +102,13 @@ class Elastic(_AnyTrainer):
         self.__progress: Any = None
         rollouts.prepare_construction(self, args)
         role.pass_barrier()
-        super().__init__(model, args, *rest, **more)
+        remove_plugin()  # of an earlier Trainer
+        with replaced(args, fsdp=None):
+            super().__init__(model, args, *rest, **more)
+        self.__fsdp: FsdpState | None = None
+        if self.__sharding is not None and self.__sharding.is_fsdp2:
+            generates = rollouts.generates(self) or getattr(args, "use_vllm", False)
+            self.__fsdp = FsdpState(self, self.__sharding, generates=generates)
         self.add_callback(Scales())
 
     def create_accelerator_and_postprocess(self) -> None:
@@ -204,6 +213,8 @@ class Elastic(_AnyTrainer):
         if self.__sharding is None:
             self.__runtime.choose_engine(self.model)
         role.follow_job(self.__job, self.__take_over)
+        if self.__fsdp is not None:
+            self.__fsdp.begin_training()
         with self.__job if ends_job else nullcontext():
             self.__is_best_loaded = False
             self.__is_training = True
@@ -246,10 +257,10 @@ class Elastic(_AnyTrainer):
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
             self.__runtime.trackers.resume(runs, logs=role.is_main())
-        computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint)
+        position = (saved.get("position") or {}) if saved else None
+        computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint, position)
         self.__scales.generation = computation.resume(saved)
         self.__computation = computation
-        position = (saved.get("position") or {}) if saved else None
         self.__loads_by_rank = (
             bool(launched.unedited_script)
             and not isinstance(computation, rollouts.Rollouts)
@@ -294,7 +305,8 @@ class Elastic(_AnyTrainer):
         runtime = self.__runtime
         sharded_models = self.__shard_models(max_steps)
         self.__progress = Progress(self, sharded_models)
-        self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
+        with nullcontext() if self.__sharding is None else as_sharded(self):
+            self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
         if self.__sharding is not None and self.__sharding.zero is not None:
             from elaswave.integrations.trainer.sharded_zero import act_as_deepspeed
 
@@ -309,7 +321,7 @@ class Elastic(_AnyTrainer):
         self.__data.seed_sampler(self.args)
         corrections = self.__data.corrections(self.args, self.__scales.step_size)
         runtime.follow_framework(
-            self.__data.loop_kind(self.args),
+            dataclasses.replace(self.__data.loop_kind(self.args), batches_by_substep=self.__computation.is_by_substep),
             corrections,
             after_handover=self.__progress.resume,
             held=(self, self.model, *self.callback_handler.callbacks),
@@ -346,6 +358,8 @@ class Elastic(_AnyTrainer):
 
         check_agreement(self.__sharding, self.args, self.__workers, max_steps)
         others = shard_models(self, self.__job, self.__sharding, max_steps)
+        if self.__fsdp is not None:
+            self.__fsdp.plugin.note_sharded(self.model)
         self.__sharded_files = ShardedFiles(self, self.__job, self.__sharding)
         return others
 
@@ -503,9 +517,10 @@ class Elastic(_AnyTrainer):
                 files.load_shards(shards)
             self.lr_scheduler.load_state_dict(torch.load(shards.with_name(SCHEDULER_NAME), weights_only=True))
             return
-        super()._load_optimizer_and_scheduler(checkpoint)
-        if files is not None and checkpoint is not None:
-            super()._load_from_checkpoint(checkpoint)
+        with without_fsdp(self):
+            super()._load_optimizer_and_scheduler(checkpoint)
+            if files is not None and checkpoint is not None:
+                super()._load_from_checkpoint(checkpoint)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         self.__checkpoints.save(model, trial)
@@ -520,10 +535,11 @@ class Elastic(_AnyTrainer):
     def save_model(self, output_dir: str | None = None, *args: Any, **more: Any) -> None:
         """Save the model as the Trainer does. With a sharded model all workers must call this, as with FSDP."""
         save = partial(super().save_model, output_dir, *args, **more)
-        if self.__sharded_files is None or self.__sharded_files.is_writing:
-            save()
-        else:
-            self.__sharded_files.save_model(save, output_dir or self.args.output_dir)
+        with without_fsdp(self):
+            if self.__sharded_files is None or self.__sharded_files.is_writing:
+                save()
+            else:
+                self.__sharded_files.save_model(save, output_dir or self.args.output_dir)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         """Save optimizer and scheduler; a sharded model's optimizer is left out, as it is saved with the shards."""
@@ -546,7 +562,8 @@ class Elastic(_AnyTrainer):
 
     def _load_best_model(self) -> None:
         if not self.__is_best_loaded:
-            super()._load_best_model()
+            with without_fsdp(self):
+                super()._load_best_model()
 
 
 class Trainer(Elastic, transformers.Trainer):

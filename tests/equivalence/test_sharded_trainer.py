@@ -66,6 +66,7 @@ def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str =
     output = (folder / "run/workers.log").read_text()
     assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]), output
     assert "Traceback" not in output, output
+    assert ".grad is read" not in output, output
     return output
 
 

@@ -26,6 +26,7 @@ def run(folder, workers=2, cases=CASES, kills=None, **variables):
     assert status == 0, output
     assert output.count("died: SIGKILL") == len(kills or ()), output
     assert "sees their changes" not in output, output
+    assert ".grad is read" not in output, output
     results = results_in(output, output)
     assert [*results] == cases.split(","), output
     return results

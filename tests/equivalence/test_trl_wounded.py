@@ -62,6 +62,14 @@ def test_a_trainer_that_generates_by_itself_loses_workers(kind, warm, tmp_path: 
         run.check_against_one_process()
 
 
+@pytest.mark.parametrize("more", [{}, {"fsdp": True}, {"kind": "dpo"}], ids=str)
+def test_hooks_between_the_substeps_change_no_bit_when_a_worker_dies(more, warm, tmp_path: Path):
+    with WoundedRun(warm, tmp_path, workers=3, servers=0, scales_loss=True, **more) as run:
+        run.train(die="loss 2")
+        assert run.kills == 1
+        run.check_against_one_process()
+
+
 def test_the_only_server_dies_with_the_main_worker_and_stays_away_longer_than_a_worker_may_hang(warm, tmp_path: Path):
     with WoundedRun(warm, tmp_path, workers=3, servers=1, max_steps=6, prompts=64) as run:
         (server,) = run.servers

@@ -109,5 +109,9 @@ for case in os.environ["CASES"].split(","):
     hooks = Hooks() if case == "plain" else Substeps()
     trainer = Trainer(Net(), args, train_dataset=ROWS, callbacks=[hooks])
     trainer.train()
+    if args.fsdp:
+        assert trainer.is_fsdp_enabled
+        weights = trainer.accelerator.get_state_dict(trainer.model)
+        assert trainer.args.process_index or type(weights["layer.weight"]) is torch.Tensor
     logged = [[entry["loss"], entry["grad_norm"]] for entry in trainer.state.log_history[:STEPS]]
     sys.stdout.write(f"RESULT {case} = {json.dumps([logged, getattr(hooks, 'count', 0)])};\n")

@@ -120,10 +120,26 @@ class AwaitsNewcomers(TrainerCallback):
             await_spare(trainer.job)
 
 
+class ScalesLoss(TrainerCallback):
+    """Gives each loss a factor that `on_substep_end` changes."""
+
+    def __init__(self, trainer):
+        self.substeps = 0
+        backward = trainer.accelerator.backward
+        trainer.accelerator.backward = lambda loss, **more: backward(loss * (1 + self.substeps % 3), **more)
+        trainer.add_callback(self)
+
+    def on_substep_end(self, *_, **__):
+        self.substeps += 1
+
+
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
     evaluates_first = given.pop("evaluates_first", False)
+    scales_loss = given.pop("scales_loss", False)
     trainer = make_trainer(**given)
+    if scales_loss:
+        ScalesLoss(trainer)
     trainer.add_callback(AwaitsNewcomers())
     backward = trainer.accelerator.backward
     trainer.accelerator.backward = lambda loss, **more: (die("loss", trainer.state.global_step + 1), backward(loss))

@@ -50,7 +50,7 @@ OWN_NAMES |= {"_before_backward", "_rank_gradients", "_summed_rounds", "_round_h
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
-    "integrations/transformers.py": "_internal_call",  # an argument of the public `save_model`
+    "integrations/trainer/checkpoints.py": "_internal_call",  # an argument of the public `save_model`
     # of elaswave's own objects
     "control/service/node.py": "_index _has_left",
     "engines/layers/pipeline/weights.py": "_memory _allocate _aligns _units",

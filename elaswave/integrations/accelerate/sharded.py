@@ -24,7 +24,8 @@ from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding import fsdp1, parallelism, tensor_parallel
 from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.fsdp import checked_groups, read_fsdp, refuse_groups
-from elaswave.integrations.sharding.model import mesh_of, shard_model, use_masters
+from elaswave.integrations.sharding.fsdp_plugin import ShownPlugin
+from elaswave.integrations.sharding.model import mesh_of, shard_model, tell_of_own_steps, use_masters
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.overflows import skip_overflows
 from elaswave.integrations.sharding.pretrained import keep_weights_in_files
@@ -96,7 +97,7 @@ def _read_plugins(arguments: dict[str, Any]) -> "ShardedModels | None":
     sharding = read_fsdp(options | degrees, source="fsdp_plugin.")
     sharding = checked_groups(sharding, asks_for_fsdp=fsdp is not None or is_launched)
     has_own_policy = fsdp is not None and fsdp.auto_wrap_policy not in WRAPPINGS
-    return ShardedModels(sharding, fsdp1.wrap_policy_of(fsdp.auto_wrap_policy) if has_own_policy else None)
+    return ShardedModels(sharding, fsdp1.wrap_policy_of(fsdp.auto_wrap_policy) if has_own_policy else None, fsdp=fsdp)
 
 
 def _options_of(plugin: Any) -> dict[str, Any]:
@@ -134,11 +135,17 @@ class ShardedModels:
     """
 
     def __init__(
-        self, sharding: Sharding, wrap_policy: fsdp1.WrapPolicy | None = None, deepspeed: DeepSpeedPlugin | None = None
+        self,
+        sharding: Sharding,
+        wrap_policy: fsdp1.WrapPolicy | None = None,
+        deepspeed: DeepSpeedPlugin | None = None,
+        fsdp: Any = None,
     ) -> None:
         self.sharding = sharding
         self.deepspeed = deepspeed
         self.gradient_norm: torch.Tensor | None = None
+        self._fsdp = fsdp
+        self._shown: ShownPlugin | None = None
         self._splits_batches = False
         self._wrap_policy = wrap_policy
         self._schedules = list[LRScheduler]()  # that the config has asked for
@@ -159,6 +166,9 @@ class ShardedModels:
         )
         if sharding.groups is not None:
             parallelism.show_config(accelerator, sharding.groups)
+        if sharding.is_fsdp2:
+            self._shown = ShownPlugin(self.sharding, self._fsdp)
+            self._shown.show()
         accelerator.device_placement = False  # a model goes to the device block by block
         if self.deepspeed is not None and sharding.zero is not None:
             steps = sharding.zero.accumulation_steps or accelerator.gradient_accumulation_steps
@@ -197,12 +207,15 @@ class ShardedModels:
         for model in (given for given in objects if isinstance(given, nn.Module)):
             sharding = tensor_parallel.sharding_for(model, self.sharding) or self.sharding
             shard_model(model, sharding, self._mesh, optimizers=optimizers, wrap_policy=self._wrap_policy)
+            if self._shown is not None:
+                self._shown.note_sharded(model)
             if self.sharding.zero is not None:
                 self._engines.append(ZeroEngine(model, self._job, self.sharding.zero, bf16=bool(self.sharding.bf16)))
             if not self.sharding.stays_whole:
                 prepare_exports(model, self._job)
                 self._gathers[model] = JointTask("get_state_dict", partial(_whole_weights, model))
         use_masters(optimizers)
+        tell_of_own_steps(optimizers)
         for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
             accept_whole_state(owner)
         for dummy in (given for given in objects if isinstance(given, DummyScheduler)):

@@ -32,6 +32,7 @@ ACCELERATE_WORLD = Patch(
         "accelerate.utils.operations:gather_object",
         "accelerate.utils.operations:reduce",
     ),
+    reads=("accelerate.state:AcceleratorState._shared_state",),
     reason=(
         "Accelerate would make a process group of fixed size, and wrap models in DDP. The state's `num_processes`, "
         "`process_index`, `local_process_index`, `distributed_type` and `backend` become properties. A worker that has "
@@ -43,6 +44,7 @@ ACCELERATE_WORLD = Patch(
         "Don't import `elaswave.integrations` or `elaswave.auto`; for an unedited script, `ELASWAVE_OWN_PROCESSES=1`."
     ),
 )
+FSDP_PLUGIN = "fsdp_plugin"  # in the shared values of `AcceleratorState`
 SET_LAST = "fork_launched"  # by the constructor of `PartialState`
 
 
@@ -81,7 +83,7 @@ def install(world: World, group: DefaultGroup) -> None:
         kind.num_processes = answered_by(lambda: world.size)
         kind.process_index = answered_by(world.claim_rank)
         kind.local_process_index = answered_by(world.claim_local_rank)
-        kind.distributed_type = _with_several_ranks(world, "distributed_type", _type_for_device)
+        kind.distributed_type = _with_several_ranks(world, "distributed_type", _distributed_type)
         kind.backend = _with_several_ranks(world, "backend", lambda _: backend_name)
     _wrap_operations(world)
 
@@ -106,7 +108,9 @@ def _with_several_ranks(world: World, name: str, answer: Callable[[Any], Any]) -
     return property(read, lambda state, value: vars(state).update({name: value}))
 
 
-def _type_for_device(state: Any) -> DistributedType:
+def _distributed_type(state: Any) -> DistributedType:
+    if FSDP_PLUGIN in AcceleratorState._shared_state:
+        return DistributedType.FSDP
     return DistributedType.__members__.get(f"MULTI_{state.device.type.upper()}", DistributedType.MULTI_GPU)
 
 

@@ -9,6 +9,10 @@ from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.main_tasks import main_tasks
 
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
+ALL_BATCHES = (
+    "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
+    "length that the script has taken earlier may be too small; see docs/evaluation.md"
+)
 
 
 def rank_for_part(world: World, name: str) -> int | None:

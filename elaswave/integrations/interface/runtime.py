@@ -187,6 +187,12 @@ class Runtime:
         """Seed the generators as at the start of a step, after work in which the workers have drawn differently."""
         self._loop.seed_generators(step.number, BEFORE_BATCHES)
 
+    def seed_as_batch(self, step: Step, number: int) -> None:
+        """Seed the generators as at the start of a step's batch `number`, for work that is done in its place."""
+        loop = self._loop
+        loop.seed_generators(step.number, step.passes, number)
+        loop.generators.seed(loop.cursor.seed, step.number, step.passes, number)
+
     def count_first(self, step: Step, count_of: Callable[[Any], Any]) -> Mapping[int, Any]:
         """Let all workers learn a count for each batch of a step, such as its tokens, before they compute any.
 
@@ -306,14 +312,19 @@ class Runtime:
         return bool(self._member.restart.checkpoint or self.config.checkpoint.resume)
 
     def may_load_by_rank(self, position: Position | None, models: Sequence[nn.Module]) -> bool:
-        """Return whether the training's data may see the ranks. A run that has begun otherwise keeps its order.
+        """Return whether the training's data may see the ranks. A run that has begun otherwise keeps its order."""
+        saved = self.marks_of_run(position, models)
+        return saved is None or BY_RANK_KEY in saved
+
+    def marks_of_run(self, position: Position | None, models: Sequence[nn.Module]) -> Position | None:
+        """Return the marks of the run that the training resumes; None for a new one.
 
         `position` is that of the framework's checkpoint from which the training resumes, if any.
         """
         if position is None:
             weights = (weight for model in models for weight in model.parameters() if not nn.parameter.is_lazy(weight))
             position = marks_for_shapes(self._member, {tuple(weight.shape) for weight in weights})
-        return position is None or BY_RANK_KEY in position
+        return position
 
     def planned_steps_of_run(self, models: Sequence[nn.Module]) -> int | None:
         """Return how many steps were planned for the first loop of the earlier run that trained these weights.

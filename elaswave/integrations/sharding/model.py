@@ -30,8 +30,13 @@ from elaswave.integrations.sharding.request import Groups, Sharding, Wrapping
 from elaswave.job import Job
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
+from elaswave.script.variables.objects import is_of_script
 
 CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
+OWN_STEP = (
+    "{name}.step is first tried on small parameters, and then gets plain tensors in place of the sharded ones, so that "
+    "its results don't depend on the number of workers; see docs/sharded.md#optimizers"
+)
 
 
 _meshes = WeakKeyDictionary[Job, tuple[DeviceMesh, Groups | None]]()
@@ -69,7 +74,8 @@ def _open_mesh(job: Job, sharding: Sharding, device: torch.device) -> DeviceMesh
         if sharding.stays_whole:
             log.info(f"the sharded engine runs in place of {sharding.origin}, with whole weights on each worker")
         elif sharding.origin != "FSDP2" and sharding.groups is None:
-            log.info(f"torch's FSDP2 runs in place of {sharding.origin}")
+            hidden = "" if sharding.zero else ", whose functions don't apply, so its framework says that FSDP is off"
+            log.info(f"torch's FSDP2 runs in place of {sharding.origin}{hidden}")
         if sharding.without_effect:
             log.info(f"these options of {sharding.origin} have no effect here: {', '.join(sharding.without_effect)}")
     if sharding.groups is not None:
@@ -163,6 +169,13 @@ def use_masters(optimizers: Iterable[Any]) -> None:
             group["params"] = [*map(optimized, group["params"])]
 
 
+def tell_of_own_steps(optimizers: Iterable[Any]) -> None:
+    """Tell a script that has written the `step` of a sharded model's optimizer what that method will see."""
+    for kind in map(type, optimizers):
+        if is_of_script(getattr(kind.step, "__module__", "")):
+            launched.world.tell(OWN_STEP.format(name=kind.__name__))
+
+
 def _like_master(value: Any, master: Any) -> Any:
     """Return an entry of an optimizer's state sharded like the master weight, if it has that weight's shape.
 
@@ -252,6 +265,12 @@ def _unsharded_parameters(model: nn.Module, sharding: Sharding, mesh: DeviceMesh
         if not parameter.is_meta:
             parameter.data = parameter.data.to(mesh.device_type)
     return whole
+
+
+def shards_all_trained(model: nn.Module, sharding: Sharding) -> bool:
+    """Return whether it is certain that no trained parameter of a model will stay unsharded."""
+    trained = (parameter for parameter in model.parameters() if parameter.requires_grad)
+    return not sharding.ignored_modules and all(_can_be_sharded(parameter, sharding) for parameter in trained)
 
 
 def _can_be_sharded(parameter: nn.Parameter, sharding: Sharding) -> bool:

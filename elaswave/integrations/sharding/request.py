@@ -99,6 +99,11 @@ class Sharding:
         return 1 if self.groups is None else self.groups.size
 
     @property
+    def is_fsdp2(self) -> bool:
+        """Whether Accelerate would shard the model by FSDP2."""
+        return self.origin == "FSDP2" and not self.is_tensor_parallel
+
+    @property
     def is_tensor_parallel(self) -> bool:
         """Whether the script asks for tensor parallelism. transformers shards such a model while it loads it."""
         return self.groups is not None and self.groups.tensor > 1

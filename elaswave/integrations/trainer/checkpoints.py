@@ -11,6 +11,7 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.checkpoint_shards import mark_as_being_written, writing_own_files
+from elaswave.integrations.trainer.fsdp_state import without_fsdp
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.scales import Scales
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
@@ -149,7 +150,7 @@ class Checkpoints:
         """
         self._runtime.confirm_owner()
         has_shards = self.files is not None and not self.trainer.args.save_only_model
-        with writing_own_files(self._folder, has_shards=has_shards), world.alone():
+        with writing_own_files(self._folder, has_shards=has_shards), world.alone(), without_fsdp(self.trainer):
             if self.computation is not None:
                 self.computation.save(self._folder)
             if self.progress is not None and not self.trainer.args.save_only_model:

@@ -30,10 +30,6 @@ UNSPLIT = (
     "leave it out, and give each rank its own batch size",
 )
 CHANGED = ("has no effect where a worker loads the batches of other ranks", "make that change before it is prepared")
-ALL_BATCHES = (
-    "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
-    "length that the script has taken earlier may be too small; see docs/evaluation.md"
-)
 
 
 class Origin(NamedTuple):
@@ -75,7 +71,7 @@ class EvaluationLoader(DataLoaderShard):
         if rank is None:
             self._is_read_in_batches |= world.place is Place.BATCH
             if not world.is_repeating:
-                world.tell(ALL_BATCHES)
+                world.tell(divided_work.ALL_BATCHES)
             yield from checked_whole_of(self)
             return
         self.batch_sampler.process_index = rank % self.batch_sampler.num_processes

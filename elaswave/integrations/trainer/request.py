@@ -26,7 +26,7 @@ from elaswave.integrations.sharding.zero import read_zero
 TAKEN = "elaswave"
 """The key in `fsdp_config` that stores the sharding arguments which were hidden from transformers.
 
-transformers ignores that field without `fsdp`, and a field outlives `dataclasses.replace`, pickles and JSON.
+A field outlives `dataclasses.replace`, pickles and JSON.
 """
 REFUSED_OF_TRL = {
     "ds3_gather_for_generation": (False, "each worker generates with the whole weights here"),
@@ -37,15 +37,18 @@ REFUSED_OPTIMIZERS = re.compile(r"ademamix|galore\w+8bit", re.IGNORECASE)  # eve
 
 
 def take_sharding(args: Any) -> Sharding | None:
-    """Return the sharding that the arguments or the launcher ask for, or None, and hide that request from transformers.
+    """Return the sharding that the arguments or the launcher ask for, or None, and keep that request under `TAKEN`.
 
-    The arguments get the precision and clipping that a DeepSpeed config sets. May be called again. Raises ConfigError
-    for what can't be carried out.
+    The arguments get the precision and clipping that a DeepSpeed config sets. Only `fsdp` stays, which callers hide
+    from transformers' constructors. May be called again. Raises ConfigError for what can't be carried out.
     """
-    if args.fsdp or args.deepspeed or getattr(args, "parallelism_config", None):
-        args.fsdp_config = {TAKEN: _plain_arguments(args)}
-        args.fsdp = args.deepspeed = args.parallelism_config = None
-    sharding = _read(args.fsdp_config.get(TAKEN) if isinstance(args.fsdp_config, Mapping) else None)
+    is_new = args.fsdp and not (args.fsdp is True and (_taken_from(args) or {}).get("fsdp"))
+    if is_new or args.deepspeed or getattr(args, "parallelism_config", None):
+        taken = _plain_arguments(args)
+        args.fsdp = True if args.fsdp else None
+        args.fsdp_config = (_as_normalized(taken["fsdp_config"]) if args.fsdp else {}) | {TAKEN: taken}
+        args.deepspeed = args.parallelism_config = None
+    sharding = _read(_taken_from(args))
     if sharding is None:
         return None
     for name, (refused, reason) in REFUSED_OF_TRL.items():
@@ -97,6 +100,16 @@ def check_agreement(sharding: Sharding, args: Any, workers: int, max_steps: int)
             raise ConfigError(f"deepspeed.{key}", given, f'the TrainingArguments have {of_arguments}; write "auto"')
 
 
+def _taken_from(args: Any) -> Mapping[str, Any] | None:
+    return args.fsdp_config.get(TAKEN) if isinstance(args.fsdp_config, Mapping) else None
+
+
+def _as_normalized(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `fsdp_config` with the keys that a script finds there once transformers has read it."""
+    defaults = {"min_num_params": 0, "xla": False, "xla_fsdp_v2": False, "xla_fsdp_grad_ckpt": False}
+    return defaults | {key.removeprefix("fsdp_"): value for key, value in options.items()}
+
+
 def _plain_arguments(args: Any) -> dict[str, Any]:
     """Return the arguments that ask for sharding as JSON values, with the content of files in place of paths."""
     if args.deepspeed and args.fsdp:
@@ -105,7 +118,9 @@ def _plain_arguments(args: Any) -> dict[str, Any]:
     if args.deepspeed:
         refuse_groups(parallelism)
         return {"deepspeed": _content(args.deepspeed, "deepspeed")}
-    options = _content(args.fsdp_config or {}, "fsdp_config") if args.fsdp else {}
+    earlier = _taken_from(args)
+    config = args.fsdp_config if earlier is None else earlier.get("fsdp_config")
+    options = _content(config or {}, "fsdp_config") if args.fsdp else {}
     options |= parallelism
     words = args.fsdp if isinstance(args.fsdp, list | tuple) else str(args.fsdp or "").split()
     return {"fsdp": [getattr(word, "value", word) for word in words], "fsdp_config": options}

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
+from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.utils import send_to_device
 
 from elaswave.base.device import copy_to_device, fetch
@@ -66,7 +67,7 @@ class SampledSteps(TrainerSteps):
 
     def _sample_together(self, step: Step) -> None:
         runtime = self._runtime
-        sampling = _Sampling(self._trainer, runtime.load_ahead(step), len(step.batches), self.ranks)
+        sampling = _Sampling(self._trainer, runtime.load_ahead(step), step, self.ranks)
         with runtime.unrecorded(), without_generation():
             rounds = Rounds(self._job)
             results = rounds.compute_next(sampling)
@@ -91,10 +92,11 @@ class SampledSteps(TrainerSteps):
 class _Sampling:
     """One step's calls of `get_batch_samples`, computed as a `Round`. `load` returns a batch by its number."""
 
-    def __init__(self, trainer: Any, load: Callable[[int], Any], num_batches: int, ranks: int) -> None:
+    def __init__(self, trainer: Any, load: Callable[[int], Any], step: Step, ranks: int) -> None:
         self._trainer = trainer
         self._load = load
-        self._num_batches = num_batches
+        self._step = step
+        self._num_batches = len(step.batches)
         self._ranks = ranks
 
     def mark(self) -> Callable[[], None]:
@@ -109,14 +111,24 @@ class _Sampling:
         entries = [dict(batch) if isinstance(batch, Mapping) else {} for batch in given]  # keeps their ids unique
         versions = [{key: _version_of(value) for key, value in batch.items()} for batch in entries]
         before = dict(vars(trainer))
+        self._show_end(self._step.epoch > 0 and self._step.batches.start == 0)  # that of the epoch before
         with self._without_count_of_filler(has_filler=numbers[-1] >= self._num_batches):
-            batches, items = trainer.get_batch_samples(iter(given), len(given), device)
+            batches, items = trainer.get_batch_samples(self._as_loader_yields(given), len(given), device)
         check_same_number(batches, len(given))
         edits = [*map(_edit_of, batches, versions)]
         if not states.is_storable([edits, items]):
             raise NotElastic("Trainer.get_batch_samples", type(trainer).__name__, *UNSENDABLE)
         assigned = {name: value for name, value in vars(trainer).items() if value is not before.get(name)}
         return fetch((edits, items, {name: value for name, value in assigned.items() if states.is_storable(value)}))
+
+    def _as_loader_yields(self, batches: Sequence[Any]) -> Iterator[Any]:
+        for number, batch in enumerate(batches, 1):
+            self._show_end(self._step.ends_epoch and number == len(batches))
+            yield batch
+
+    def _show_end(self, has_ended: bool) -> None:
+        if isinstance(loader := self._trainer.callback_handler.train_dataloader, DataLoaderStateMixin):
+            loader.end_of_dataloader = has_ended
 
     @contextmanager
     def _without_count_of_filler(self, *, has_filler: bool) -> Iterator[None]:

@@ -60,7 +60,7 @@ class ShardedFiles:
         self.check_frozen: Callable[[], None] = lambda: None
         if not sharding.stays_whole:
             prepare_exports(trainer.model, job)
-        if sharding.origin.startswith("FSDP"):  # scripts choose a type before `save_model`, which writes whole weights
+        if sharding.origin.startswith("FSDP") and not trainer.is_fsdp_enabled:  # scripts choose a type for `save_model`
             show_plugins(trainer.accelerator, fsdp_plugin=SimpleNamespace(set_state_dict_type=lambda *_, **__: None))
         accept_whole_state(trainer.model)
         for model in self._other_models.values():

@@ -10,7 +10,14 @@ from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.master_weights import optimized, remove_masters
 from elaswave.integrations.interface import launched
-from elaswave.integrations.sharding.model import input_casts, mesh_of, shard_model, use_masters
+from elaswave.integrations.sharding.model import (
+    input_casts,
+    mesh_of,
+    shard_model,
+    shards_all_trained,
+    tell_of_own_steps,
+    use_masters,
+)
 from elaswave.integrations.sharding.optimizers import make_optimizer, make_scheduler
 from elaswave.integrations.sharding.parallelism import show_mesh
 from elaswave.integrations.sharding.request import Sharding
@@ -31,9 +38,15 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
     recomputes = getattr(args, "activation_checkpointing", None) or args.gradient_checkpointing
     sharding = replace(sharding, activation_checkpointing=sharding.activation_checkpointing and not recomputes)
     others = other_modules(trainer).values()
+    # The Trainer gives unsharded parameters groups of their own, but only if it finds the others sharded.
+    has_optimizer_first = sharding.is_fsdp2 and shards_all_trained(trainer.model, sharding)
+    if has_optimizer_first:
+        trainer.create_optimizer()
     shard_model(trainer.model, sharding, mesh, optimizers=[trainer.optimizer] if trainer.optimizer else [])
-    _create_optimizer(trainer, sharding, max_steps)
+    if not has_optimizer_first:
+        _create_optimizer(trainer, sharding, max_steps)
     use_masters([trainer.optimizer])
+    tell_of_own_steps([trainer.optimizer])
 
     trained = {parameter for group in trainer.optimizer.param_groups for parameter in group["params"]}
     large = [model for model in others if any(isinstance(inner, PreTrainedModel) for inner in model.modules())]

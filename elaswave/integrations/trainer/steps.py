@@ -3,18 +3,20 @@
 import copy
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sized
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 import transformers.trainer
+from torch.utils.weak import WeakIdRef
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
+from elaswave.integrations.trainer import gradient_reads
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
@@ -68,6 +70,7 @@ class TrainerSteps:
     Attributes:
         ranks: the number of ranks that get different batches.
         micro_steps: how often `training_step` is called for a batch.
+        is_by_substep: see `Schedule`.
     """
 
     def __init__(self, trainer: Any, job: Job, workers: int) -> None:
@@ -80,7 +83,9 @@ class TrainerSteps:
         self._tensor_size, self._context_size = (config.tp_size, config.cp_size) if config else (1, 1)
         self._group_size = self._tensor_size * self._context_size
         self.ranks = workers // self._group_size
+        self._may_read_gradients = gradient_reads.are_possible(trainer)
         self.micro_steps = 1
+        self.is_by_substep = False
         self.batches_per_step = trainer.args.gradient_accumulation_steps * self.ranks
 
     @property
@@ -142,10 +147,11 @@ class TrainerSteps:
                 yield
                 continue
             world.begin_batch()
+            counted = _versions_in(inputs) if self._counts_tokens_ahead else None
             if self._context_size > 1:  # it is cut in place, and may be computed again
                 inputs = copy.deepcopy(inputs)
             with self._sampled(inputs) as (batch, items), self._without_futile_backward():
-                self._train_on(model, step, batch, items, loss_factor=rounds)
+                self._train_on(model, step, batch, items, loss_factor=rounds, counted=counted)
             is_first_piece = world.rank % self._group_size == 0
             self._metrics.end_batch(is_of_rank_0=runtime.batch_in_step % self.ranks == 0 and is_first_piece)
 
@@ -244,23 +250,40 @@ class TrainerSteps:
         divisor = 1 if args.average_tokens_across_devices else self._group_size
         return torch.full((), _total_of(counts) / divisor, device=args.device)
 
-    def _train_on(self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0) -> None:
+    def _train_on(
+        self, model: Any, step: Step, inputs: Any, items: Any, *, loss_factor: float = 1.0, counted: Any = None
+    ) -> None:
         """Run the forward and backward passes of a batch, and log its loss, tokens and operations with the step.
 
         `items` is the `num_items_in_batch` for `training_step`. `loss_factor` scales only the logged loss.
+        `counted` has the `_versions_in` the batch whose tokens were counted ahead, if they were.
         """
         trainer = self._trainer
         tokens_before = trainer.state.num_input_tokens_seen
-        first = self._runtime.batch_in_step // self.ranks * self.micro_steps
+        number = self._runtime.batch_in_step
+        first = number // self.ranks * self.micro_steps
         loss = 0
-        for substep in range(first, first + self.micro_steps):
-            trainer.accelerator.gradient_state._set_sync_gradients(substep + 1 == self.substeps_in(step))
-            loss = loss + trainer.training_step(model, inputs, items)
-        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss * loss_factor)
-        with world.alone():  # only now, as context parallelism has cut the batch in place
-            trainer._track_num_input_tokens(inputs)
+        with self._telling_of_gradient_reads(step):
+            for substep in range(first, first + self.micro_steps):
+                trainer.accelerator.gradient_state._set_sync_gradients(substep + 1 == self.substeps_in(step))
+                loss = loss + trainer.training_step(model, inputs, items)
+            flos = float(trainer.floating_point_ops(inputs))
+        step.log(_flos=flos, loss=loss * loss_factor)
+        if counted and number in self._counts and counted == _versions_in(inputs):
+            trainer.state.num_input_tokens_seen += self._counts[number][1]
+        else:
+            with world.alone():  # only now, as the script or context parallelism may have cut the batch
+                trainer._track_num_input_tokens(inputs)
         step.log(_tokens=trainer.state.num_input_tokens_seen - tokens_before)
         trainer.state.num_input_tokens_seen = tokens_before
+
+    def _telling_of_gradient_reads(self, step: Step) -> AbstractContextManager[None]:
+        """Return the context for a batch that warns if `.grad` is read, where it may not be what DDP leaves there."""
+        is_first_round = self._runtime.batch_in_step < self.ranks
+        may_differ = not is_first_round or 1 < len(step.batches) <= self.ranks
+        if self._may_read_gradients and may_differ and not self._runtime.is_catching_up:
+            return gradient_reads.telling_of_reads(is_first_round=is_first_round)
+        return nullcontext()
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:
         """Pass a single batch through `get_batch_samples`, and return the batch and its number of items."""
@@ -284,6 +307,16 @@ def check_same_number(sampled: Sized, taken: int) -> None:
         reason = "must return as many batches as it has taken, as any worker may compute each"
         remedy = "join or divide batches in the data collator"
         raise NotElastic("Trainer.get_batch_samples", f"{len(sampled)} batches for {taken}", reason, remedy)
+
+
+def _versions_in(batch: Any) -> dict[Any, Any]:
+    """Return what changes when a tensor of a batch is replaced, removed or written to."""
+    entries = batch.items() if isinstance(batch, Mapping) else ()
+    return {
+        key: (WeakIdRef(value), value.is_inference() or value._version)
+        for key, value in entries
+        if isinstance(value, torch.Tensor)
+    }
 
 
 def _total_of(counts: Mapping[int, float | None]) -> float:

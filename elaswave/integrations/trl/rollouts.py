@@ -20,12 +20,13 @@ from elaswave.base.log import worker_log
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer import sampling
 from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.generation import whole_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
-from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, has_substep_hook
 from elaswave.integrations.trl.metrics import (
     BatchMetrics,
     add_metrics,
@@ -36,6 +37,7 @@ from elaswave.integrations.trl.metrics import (
 )
 from elaswave.integrations.trl.schedule import GenerationUse, Schedule
 from elaswave.job import Job
+from elaswave.script.legacy.corrections import BY_SUBSTEP_KEY
 from elaswave.script.loop.step import Step
 from elaswave.script.once_store import Span
 
@@ -55,6 +57,14 @@ CROSS_BATCH_ARGUMENTS: dict[str, Callable[[Any], bool]] = {
 CORRECTION_NOTICE = (
     "the checkpoint is of a release that generated several times for each prompt (GRPO, RLOO), or took the mean of "
     "accumulated gradients (online DPO); from here on the training is that of TRL"
+)
+ALONE_IN_BATCHES = (
+    "{name} computes each batch as a single process, so that any worker can: its reward functions and its loss see a "
+    "world size of 1; see docs/trl.md"
+)
+LATE_HOOKS = (
+    "on_substep_end runs behind all batches of a step, as the data has no length, or the run has begun with several "
+    "substeps in a batch; see docs/trl.md"
 )
 OTHER_SIZES_ADVICE = (
     "so prompts may be left out or come again; if the run began with N workers and generation_batch_size, start it "
@@ -97,8 +107,8 @@ def generates(trainer: Any) -> bool:
     return is_trl_trainer(trainer) and (uses_servers(trainer.args) or any(hasattr(trainer, name) for name in methods))
 
 
-def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> TrainerSteps:
-    """Return the object that computes the steps of a training, which resumes from `checkpoint` if there is one."""
+def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, position: Any) -> TrainerSteps:
+    """Return the object that computes the steps of a training, which may resume a `checkpoint` at `position`."""
     args = trainer.args
     accumulation = args.gradient_accumulation_steps
     plain_steps = sampling.SampledSteps if overrides(trainer, *sampling.METHODS) else TrainerSteps
@@ -109,7 +119,15 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
-        schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
+        marks = Runtime(job).marks_of_run(position, [trainer.model])
+        is_wanted = has_substep_hook(trainer) and not isinstance(trainer.train_dataset, IterableDataset)
+        schedule = Schedule(
+            workers=workers,
+            accumulation=accumulation,
+            parts=parts,
+            iterations=iterations,
+            is_by_substep=is_wanted if marks is None else BY_SUBSTEP_KEY in marks,
+        )
         return ScoredRollouts(trainer, job, schedule, checkpoint)
     if hasattr(trainer, "_buffered_inputs") and parts * iterations > 1:
         reason = "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation"
@@ -132,6 +150,7 @@ class Rollouts(TrainerSteps):
         super().__init__(trainer, job, schedule.workers)
         self.batches_per_step = schedule.batches_per_step
         self.micro_steps = schedule.micro_steps
+        self.is_by_substep = schedule.is_by_substep
         self.schedule = schedule
         self._servers = servers_of(trainer)
         self._table = dict[str, Any]()
@@ -139,6 +158,8 @@ class Rollouts(TrainerSteps):
 
     @contextmanager
     def training(self) -> Iterator[None]:
+        if self.ranks > 1:
+            world.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
         with ExitStack() as stack:
             if self._servers is not None:
                 stack.enter_context(self._servers.serving(self._job))
@@ -172,8 +193,8 @@ class Rollouts(TrainerSteps):
     def _compute_batches(self, model: Any, step: Step) -> Iterable[None]:
         """Generate and train for each of this worker's batches, and collect TRL's metrics of each with the step.
 
-        The servers first get the present weights, if the step generates. No hook comes between the batches, as each
-        may span several substeps.
+        The servers first get the present weights, if the step generates. This yields where `on_substep_end` is due,
+        unless a batch spans several substeps.
         """
         trainer = self._trainer
         if self._servers is not None and self._generates_in(step):
@@ -184,7 +205,15 @@ class Rollouts(TrainerSteps):
         lists = metric_lists(trainer)
         self._earlier_metrics = {name: list(values) for name, values in lists.items()}
         take_metrics(lists)
+        if self.substeps_in(step) > 1 and has_substep_hook(trainer):
+            if self.micro_steps == 1:
+                self._runtime.pause_between_rounds(step)
+            else:
+                world.tell(LATE_HOOKS)
         for inputs in step:
+            if self._runtime.is_pause(inputs):
+                yield
+                continue
             if self._runtime.skip_replayed_batch():  # a reward function, too, may ask a server
                 continue
             self._table = {}
@@ -193,7 +222,6 @@ class Rollouts(TrainerSteps):
                 completions, tokens = self._compute_rollout(model, step, inputs)
                 metrics = take_metrics(metric_lists(trainer))
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
-        return ()
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""
@@ -321,6 +349,8 @@ class ScoredRollouts(Rollouts):
         once = self._runtime.once
         span = Span(step.number - use.steps_before, step.number + use.steps_after)
         name = f"rollout-{step.epoch}-{use.generation}"
+        if self.schedule.repeats > 1 and not use.steps_before:  # in a smaller job, a later batch may come here first
+            self._runtime.seed_as_batch(step, use.first_batch - step.batches.start)
         rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved_rollouts)
         self._whole_weights.close()  # the passes that follow are the same on all workers
         once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts

@@ -20,6 +20,7 @@ class GenerationUse(NamedTuple):
     is_first: bool  # of the batches that use this generation
     steps_before: int  # earlier steps that have used it
     steps_after: int
+    first_batch: int  # in the epoch, of those that use this generation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +31,7 @@ class Schedule:
     accumulation: int
     parts: int = 1  # micro-batches of a generation
     iterations: int = 1
+    is_by_substep: bool = False  # each micro-batch is a batch of the job, so that hooks can run between them
 
     @property
     def period(self) -> int:
@@ -39,7 +41,7 @@ class Schedule:
     @property
     def micro_steps(self) -> int:
         """The number of micro-steps in a batch."""
-        return math.gcd(self.accumulation, self.period)
+        return 1 if self.is_by_substep else math.gcd(self.accumulation, self.period)
 
     @property
     def repeats(self) -> int:
@@ -67,6 +69,7 @@ class Schedule:
             is_first=offset == 0,
             steps_before=step - first_step,
             steps_after=last_step - step,
+            first_batch=cycle * self.repeats * self.workers + process,
         )
 
 

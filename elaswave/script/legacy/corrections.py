@@ -17,6 +17,7 @@ KEY = "corrected"  # in a state or a position: its first epoch with the framewor
 SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framework's calls of the data set's `set_epoch`
 SHARDS_KEY = "shards_from"  # there, too: its first epoch in which each rank reads its own shards of a stream
 BY_RANK_KEY = "loads_by_rank"  # there, too: see `LoopKind.loads_by_rank`
+BY_SUBSTEP_KEY = "batches_by_substep"  # there, too: see `LoopKind.batches_by_substep`
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
@@ -138,8 +139,9 @@ def _changes_of_set_epoch(kind: LoopKind) -> list[str]:
 
 
 def data_marks(kind: LoopKind) -> dict[str, bool]:
-    """Return the entry by which a state or a position tells that its run `loads_by_rank`."""
-    return {BY_RANK_KEY: True} if kind.loads_by_rank else {}
+    """Return the entries by which a state or a position tells what its run keeps from its start."""
+    kept = {BY_RANK_KEY: kind.loads_by_rank, BY_SUBSTEP_KEY: kind.batches_by_substep}
+    return {key: True for key, holds in kept.items() if holds}
 
 
 def marks(first_epoch: int, first_set_epoch: int = 0, first_epoch_by_shards: int = 0) -> dict[str, int]:

@@ -31,6 +31,7 @@ class LoopKind:
         streams_of_ranks: the part of the loader's stream that each rank reads; empty if they take turns in all of it.
         as_rank: returns for a batch's number the context in which the batch is loaded.
         loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
+        batches_by_substep: each substep of a trainer that generates is a batch of its own. A run keeps this, too.
     """
 
     driver: Driver = Driver.JOB_STEPS
@@ -42,3 +43,4 @@ class LoopKind:
     streams_of_ranks: Sequence[Any] = ()
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
     loads_by_rank: bool = False
+    batches_by_substep: bool = False

@@ -10,7 +10,7 @@ from contextlib import closing
 from pathlib import Path
 
 from support import warm
-from support.observer import compare
+from support.observer import compare, known
 from support.observer.compare import Run
 from support.torchrun_job import TrainJob
 from support.training import fault
@@ -57,6 +57,8 @@ def _run(folder: Path, observer: str, part: str, given: dict) -> Run:
     last_records = [records[-1:] for records in finished.records]
     assert (status, last_records) == (0, [[{"finished": True}]] * size), f"{last_records!s:.500}\n{output[-4000:]}"
     assert ("died: SIGKILL" in output) == has_kill, output
+    for line in known.lines_for(known.PATH.read_text(), observer, part) if folder.name != "stock" else ():
+        assert line in output, output
     return finished
 
 

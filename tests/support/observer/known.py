@@ -12,7 +12,7 @@ MAY_HIDE = re.compile(r"doesn't wait$")
 
 def _sections(text):
     listed = tomllib.loads(text)
-    return [*listed.pop("intended"), *listed.values()]
+    return [*listed.pop("intended"), *listed.pop("told", ()), *listed.values()]
 
 
 def _observers_in(entry):
@@ -25,6 +25,12 @@ def listed(text, observer, part):
     """Return the groups that are known for an observer, each with the most places at which it may occur."""
     entries = [entry for section in _sections(text) for entry in section.get(part, {}).items()]
     return {group: _observers_in(entry)[observer] for group, entry in entries if observer in _observers_in(entry)}
+
+
+def lines_for(text, observer, part):
+    """Return words of each line by which a job has to tell an observer of its differences."""
+    told = tomllib.loads(text).get("told", ())
+    return [kind["line"] for kind in told if observer in _observers_in(" ".join(kind.get(part, {}).values()))]
 
 
 def unknown(found, allowed):

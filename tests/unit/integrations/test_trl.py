@@ -14,6 +14,7 @@ import torch
 from support.generation_servers import StandInServer
 from support.lazy import Lazy, needs
 
+from elaswave.base.log import Notices, log
 from elaswave.errors import ConfigError
 
 pytestmark = needs("dev", "trl", "peft")
@@ -131,6 +132,43 @@ def test_a_run_that_resumes_between_two_uses_of_a_generation_has_the_same_bits(t
     path.write_text(json.dumps(state))
     trained(elastic(2, **arguments), resume_from_checkpoint=str(path.parent))
     assert "generated several times for each prompt" in capfd.readouterr().err
+
+
+def with_hook(trainer):
+    script.ScalesLoss(trainer)
+    return trainer
+
+
+@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo"), slow("distillation")])
+def test_a_loss_sees_what_the_hook_behind_the_last_substep_has_changed(kind, server, monkeypatch):
+    script.classes_of(kind)
+    monkeypatch.setattr("transformers.trainer.RandomSampler", torch.utils.data.SequentialSampler)
+    arguments = COMPARABLE | {"kind": kind, "servers": server.url, "max_steps": 3}
+    if kind != "dpo":
+        monkeypatch.setattr(f"trl.trainer.{kind}_trainer.shuffle_sequence_dict", lambda batch: batch)
+        arguments["shuffle_dataset"] = False
+    job = trained(with_hook(elastic(1, **arguments)))
+    plain = with_hook(script.make_trainer(**arguments))
+    if kind == "dpo":
+        Lazy("elaswave.integrations.trl.generation").pool_of(plain)
+    assert_alike(job, trained(plain))
+
+
+@pytest.mark.parametrize("begins_with_hook", [False, True])
+def test_a_resumed_run_keeps_its_batches_and_tells_what_differs(begins_with_hook, capfd, monkeypatch):
+    class Idle(script.TrainerCallback):
+        def on_substep_end(self, *_, **__):
+            pass
+
+    monkeypatch.setattr(door.world, "_notices", Notices(log))
+    whole, resumed = (elastic(2, save_strategy="steps", save_steps=1, max_steps=2, output_dir="out") for _ in range(2))
+    (whole if begins_with_hook else resumed).add_callback(Idle())
+    whole.train()
+    resumed.train("out/checkpoint-1")
+    assert script.bits_of(resumed.model) == script.bits_of(whole.model)
+    lines = capfd.readouterr().err
+    assert ("on_substep_end runs behind all batches" in lines) != begins_with_hook
+    assert lines.count("computes each batch as a single process") == 1
 
 
 def test_what_is_not_elastic_is_refused():

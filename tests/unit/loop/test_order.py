@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -166,3 +167,12 @@ def test_a_large_epoch_is_drawn_once_and_never_sent(name, monkeypatch):
         batches.resume({})
         order.Order.drawn(DataLoader(range(50), 8, shuffle=True), 7, epoch).get(0)
     assert sizes.count(len(data)) == 2
+
+
+@pytest.mark.parametrize(("is_unedited", "asks", "lines"), [(True, True, 1), (True, False, 0), (False, True, 0)])
+def test_an_unedited_script_is_told_once_that_its_sampler_finds_no_group(is_unedited, asks, lines, monkeypatch, capfd):
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
+    monkeypatch.setattr(order, "this_worker", SimpleNamespace(is_unedited=is_unedited))
+    order._warn_of_hidden_group.cache_clear()
+    steps_of(ByRank() if asks else Untold(8), epochs=2)
+    assert capfd.readouterr().err.count("a sampler asks for the process group, and finds none") == lines

@@ -13,12 +13,14 @@ from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import exchange, launched
 from elaswave.integrations.interface.callers import calling_frame
+from elaswave.integrations.interface.divided_work import ALL_BATCHES
 from elaswave.integrations.interface.evaluation.shared_outputs import SharedOutputs
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops import shares
 from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
 from elaswave.integrations.interface.loops.script_loop import formats_result, takes_one_batch
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
+from elaswave.integrations.interface.places import Place
 from elaswave.job import loop_of
 from elaswave.launch.worker import arrival
 from elaswave.script.data.batch_size import batch_size_of
@@ -79,6 +81,7 @@ class Loader:
         self._number = training.loader_epochs.add_loader() if number is None else number
         self._evaluates = False  # in its last loop
         self._has_trained = False
+        self._has_told_share = False  # as its length, in a training's batch since the last loop
         self._outputs: SharedOutputs | None = None  # while it evaluates
         self._share: tuple[int, Share] | None = None  # a rank, and its part of an evaluation
         self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
@@ -88,11 +91,20 @@ class Loader:
     def __len__(self) -> int:
         """Return how many batches a loop gets. That is exact once the script has shown what the loader is for."""
         evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
+        if self._is_asked_for_later_share:
+            self._has_told_share = True
+            return max(0, len(self._share_of(world.rank)) - self._skipped)
         length = self._length(evaluates=evaluates)
         is_of_share = evaluates and self._stage is not None
         if self in self._training.unused_loaders and not is_of_share and (place := _place_that_uses_length()):
             self.early_lengths.setdefault(length, place)
         return length
+
+    @property
+    def _is_asked_for_later_share(self) -> bool:
+        """Whether a training's batch asks about an evaluation that the ranks have divided, as they will the next."""
+        is_in_batch = self.share is not None and torch.is_grad_enabled() and world.place is Place.BATCH
+        return is_in_batch and self._stage is None and world.is_complete
 
     def _length(self, *, evaluates: bool) -> int:
         """Return how many batches a loop gets: a rank's part, or all in an evaluation that the ranks don't divide."""
@@ -256,6 +268,7 @@ class Loader:
             training.loader_epochs.finish_loop(self._number)
         finally:
             self._outputs = None
+            self._has_told_share = False
             self._is_in_loop = False
 
     def _hand_out(self, batch: Any) -> Any:
@@ -306,6 +319,8 @@ class Loader:
         """Yield all batches of an evaluation, whose forward passes the workers share where they can."""
         training = self._training
         loop = loop_of(training.job)
+        if self._has_told_share:
+            world.tell(ALL_BATCHES)
         dataset: Any = self.loader.dataset
         if hasattr(dataset, "set_epoch") and training.sets_epoch(self.loader, training.data_ranks):
             dataset.set_epoch(self.epoch)
