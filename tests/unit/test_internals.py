@@ -35,6 +35,7 @@ CHECKED_FOR = {
     "integrations/accelerate": "accelerate accelerator accelerator-tp datasets",
     "integrations/transformers": "accelerate trainer",
     "integrations/train": "accelerate trainer trl",
+    "script/legacy/trainer_step_size": "trainer",
     "integrations/trl/": "accelerate trainer trl trl-server",
     "integrations/lightning": "lightning",
     "integrations/sharding/": "fsdp pretrained peft",
@@ -100,6 +101,7 @@ NOT_RELIED_ON = {
     "state/states.py": "_foreach_clone",
     "script/loop/shared_batches.py": "_c10d_functional",
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
+    "script/variables/objects.py": "_metric_attributes",
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
         "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
