@@ -104,6 +104,38 @@ def test_an_audit_changes_no_bit_and_its_digests_add_up(numerics: Numerics, monk
     assert [wrong_shares(*zip(*digests, strict=True)) for digests in audits] == [[], []]
 
 
+@pytest.mark.parametrize("is_audited", [False, True])
+def test_two_batches_need_no_fixed_point_sums(is_audited: bool, expected):
+    def body(me: Rank) -> list[bool]:
+        group = me.enter()
+        sums = new_sums()
+        if is_audited:
+            sums.reduce = sums.reduce_audited  # type: ignore[method-assign]
+        compute(sums, [me.rank])  # taken for the last, as before a failure
+        compute(sums, [me.rank + 3])
+        with group.exposing([]) as others:
+            must_pack = others is None and not is_audited
+        return [mean(sums, group) == expected, ("_total" in vars(sums)) == must_pack]
+
+    with start(3, body) as ranks:
+        ranks.view(range(3))
+        assert [ranks.result(rank) for rank in range(3)] == [[True, True]] * 3
+
+
+def test_a_script_may_write_its_second_gradient_over_the_first():
+    parameter = nn.Parameter(torch.zeros(2))
+    sums = make_sums(Numerics.EXACT, [parameter], [0])
+    memory = torch.empty(2)
+    for value in (3.0, 1.0):
+        sums.prepare_batch()
+        parameter.grad = memory.fill_(value)
+        sums.accumulate(1.0, is_last=value == 1.0)
+    assert sums.largest == [3.0]
+    sums.reduce(ALONE, 2.0)  # type: ignore[arg-type]
+    sums.set_gradients([True], sums.largest)
+    assert parameter.grad.tolist() == [2.0, 2.0]
+
+
 def test_float64_sums_do_not_depend_on_who_computes_what():
     alone = new_sums(dtype=torch.float64)
     compute(alone, range(BATCHES))

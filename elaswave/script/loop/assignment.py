@@ -159,13 +159,14 @@ def share_of_rest(own_id: str, computed: Computed, num_batches: int, num_ranks: 
     """Return the batches that a worker has still to compute after a failure, given what each has `computed`.
 
     Batch `n` belongs to rank `n % num_ranks`. A worker finishes the ranks that it has begun, and each other rank goes
-    to the worker that has the fewest.
+    to the worker that has the fewest. Among equals that is the first, which usually gets a further batch in the next
+    steps, too: so only one worker needs new memory for its sums.
     """
     begun = {worker_id: {number % num_ranks for number in done} for worker_id, done in computed}
     counts = {worker_id: len(ranks) for worker_id, ranks in begun.items()}
     own_ranks = sorted(begun.get(own_id, ()))
     for rank in sorted(set(range(min(num_ranks, num_batches))).difference(*begun.values())):
-        worker_id = min(counts, key=lambda candidate: (counts[candidate], candidate))
+        worker_id = min(counts, key=counts.__getitem__)
         counts[worker_id] += 1
         own_ranks += [rank] if worker_id == own_id else []
     own_done = dict(computed).get(own_id, frozenset())

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_map
 
-from elaswave.base.device import reserve_heap
+from elaswave.base.device import reserve_heap, retain_freed_memory
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
@@ -189,7 +189,14 @@ class ReplayedSteps:
         loop.commit()
 
     def _prepare_memory(self) -> None:
-        """Prepare a replacement's heap for its first steps, in which the others would wait for each new page."""
+        """Prepare a replacement's heap for its first steps, in which the others would wait for each new page.
+
+        An unsharded model gets no huge pages. It needs more of them than the failed worker has left behind, and in a
+        virtual machine that hands free memory to its host, further ones come more slowly than small pages.
+        """
+        if self._loop.engine.computes_alone:
+            retain_freed_memory()
+            return
         trained: list[Any] = [weight for weight in self._loop.kept.parameters() if weight.requires_grad]
         with torch.no_grad():
             local = [weight.to_local() if is_sharded(weight) else weight for weight in trained if weight.is_cpu]

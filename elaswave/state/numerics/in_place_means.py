@@ -99,8 +99,8 @@ class InPlaceMeans:
     ) -> list[torch.Tensor] | None:
         """Return the means of a bucket of parameters over all workers; None if these can't read each other's memory.
 
-        `totals` are this worker's sums of earlier batches, `gradients` those of its last one. Fast sums have no
-        `exponents`.
+        `totals` are this worker's sums of earlier batches, or the floats of a single one; `gradients` are those of its
+        last one. Fast sums have no `exponents`.
         """
         # separate memory for each, as bits of an optimizer's kernels may depend on the alignment
         means = [scratch(stop - start) for start, stop in self._bounds[bucket.start : bucket.stop]]

@@ -41,7 +41,8 @@ class Sums(Scaled):
 
     In a step: `begin`; for each batch `prepare_batch` and `accumulate`; then `reduce` and `set_gradients`. The
     gradients of a worker's last batch stay where backward has put them, until they are reduced. So only a worker with
-    several batches adds any up.
+    several batches adds any up. On a CPU, one with two batches only copies the first, which takes half the memory of
+    fixed-point sums: after a failure, all workers wait while a survivor gets these pages.
 
     Attributes:
         touched: per parameter, whether it had a gradient in some batch of this worker.
@@ -68,6 +69,8 @@ class Sums(Scaled):
         self._is_compact = numerics is Numerics.COMPACT
         self._sum_dtype = dtype_of_sums(numerics, device)
         self._in_place_means = InPlaceMeans(self._bounds)
+        # Takes no pages until it is written; None once `_total` is needed.
+        self._room_for_first = allocate(self._size, torch.float32) if device == CPU and self._is_exact else None
         self._magnitudes = MagnitudeReader(self._note_magnitude)
         self._overlapped: OverlappedReduction | None = None
         # What the last step was like, and the next one probably is:
@@ -98,6 +101,7 @@ class Sums(Scaled):
         self._num_batches = batches
         self._set_limits(batches)
         self._is_in_total = [False] * len(self.parameters)
+        self._first_gradients: FlatGradients = {}  # copies that stand for the total
         self._last_gradients: FlatGradients = {}
         self._magnitudes.clear()
         self._means: list[torch.Tensor] = []
@@ -180,10 +184,27 @@ class Sums(Scaled):
         """Add gradients to this worker's total, and note their largest magnitudes for the check of the scales."""
         if not gradients:
             return
+        if self._room_for_first is not None and not self._first_gradients:
+            self._copy_first(gradients, self._room_for_first)
+            return
+        self._widen_first()
         for addends in self._addends(gradients):
             self._magnitudes.add(*self._write_sums(addends, self._total, 0))
         for index in gradients:
             self._is_in_total[index] = True
+
+    def _copy_first(self, gradients: FlatGradients, room: torch.Tensor) -> None:
+        """Keep the first batch's gradients as floats. They are copied, as the script may use their memory again."""
+        copies = {index: room[slice(*self._bounds[index])].copy_(gradient) for index, gradient in gradients.items()}
+        self._magnitudes.add([*copies], loops.largest([*copies.values()]))
+        self._first_gradients = copies
+
+    def _widen_first(self) -> None:
+        """Move the copy of the first batch, if any, to the total, and use only the total from now on."""
+        gradients = self._first_gradients
+        self._first_gradients = {}
+        self._room_for_first = None
+        self._add_to_total(gradients)
 
     def _write_sums(self, gradients: FlatGradients, out: torch.Tensor, start: int) -> tuple[list[int], Magnitudes]:
         """Write the total plus some gradients to `out`, which begins with element `start`; returns their magnitudes."""
@@ -324,6 +345,7 @@ class Sums(Scaled):
 
     def _complete_total(self) -> torch.Tensor:
         """Return this worker's sums of all its batches, with zeros for the parameters that had no gradient."""
+        self._widen_first()
         self._add_last_to_total()
         for index in self._indices:
             if not self._is_in_total[index]:
@@ -350,12 +372,13 @@ class Sums(Scaled):
         """Return a bucket's means, computed straight from the other workers' memory; None where that can't be read."""
         if self.device != CPU:
             return None
-        totals = [self._total_of(index) for index in bucket]
+        totals = [self._first_gradients.get(index, self._total_of(index)) for index in bucket]
         exponents = [self._kernel_exponent(index) for index in bucket] if self._is_exact else None
         return self._in_place_means.compute(workers, bucket, totals, [*map(gradients.get, bucket)], exponents, weight)
 
     def _pack_bucket(self, bucket: range, gradients: FlatGradients, num_workers: int) -> torch.Tensor:
         """Return this worker's sums of a bucket as one tensor, padded to equal shares for the workers."""
+        self._widen_first()
         first = self._bounds[bucket.start][0]
         size = self._bounds[bucket.stop - 1][1] - first
         packed = torch.empty(size + -size % num_workers, dtype=self._sum_dtype, device=self.device)
@@ -476,11 +499,11 @@ class Sums(Scaled):
         for index, in_parameter, in_block in pieces:
             total = self._total_of(index)
             out[in_block] = 0 if total is None else total[in_parameter]
-        last = self._last_gradients
         in_blocks = {index: in_block for index, _, in_block in pieces}
-        for addends in self._addends({index: last[index][span] for index, span, _ in pieces if index in last}):
-            targets = [out[in_blocks[index]] for index in addends]
-            add_exactly([*addends.values()], targets, targets, [*map(self._kernel_exponent, addends)])
+        for batch in (self._first_gradients, self._last_gradients):
+            for addends in self._addends({index: batch[index][span] for index, span, _ in pieces if index in batch}):
+                targets = [out[in_blocks[index]] for index in addends]
+                add_exactly([*addends.values()], targets, targets, [*map(self._kernel_exponent, addends)])
 
 
 def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:

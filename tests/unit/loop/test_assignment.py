@@ -67,6 +67,14 @@ def test_what_nobody_has_goes_to_those_that_have_least():
     assert [assignment.missing() for assignment in survivors.values()] == [[], [3, 6], [2, 5, 7]]
 
 
+def test_a_failed_workers_batch_goes_to_the_worker_that_has_it_in_the_next_steps():
+    survivors = assignments("cab", 4).values()
+    assert [len(assignment.missing()) for assignment in survivors] == [2, 1, 1]
+    for assignment in survivors:
+        assignment.redistribute({"c": [0], "a": [2], "b": [3]})
+    assert [assignment.missing() for assignment in survivors] == [[1], [], []]
+
+
 @given(st.integers(1, 12), st.integers(0, 12), st.sets(st.integers(0, 11), min_size=1))
 def test_a_worker_that_has_not_begun_the_pass_gets_its_share(size, size_of_last_pass, computed):
     ahead, behind = assignments("ab", size).values()
