@@ -80,6 +80,14 @@ def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, re
     assert {step for *_, step in named(folder)} == {flip["version"]}
 
 
+def test_in_a_live_shard_whose_owner_waits_for_the_update_of_a_failed_worker(
+    starter: Starter, folder: Path, reference: dict[int, str]
+) -> None:
+    faults = fault([2], "step", 3, "flip") + fault([1], "step", 3)
+    assert digests(run(starter, folder, faults)) == reference
+    assert ("own shard", 2, 2, 2) in named(folder)
+
+
 def test_in_the_weights_and_then_a_kill(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     faults = fault([1], "forward", 3, "flip", target="weights") + fault([2], "reduce", 3)
     assert digests(run(starter, folder, faults)) == reference

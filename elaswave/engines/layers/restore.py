@@ -6,7 +6,7 @@ their shards and snapshots, and send only what was lost.
 """
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -25,7 +25,7 @@ from elaswave.engines.layers.migration import Migration, send_sums_to_owners
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.salvage import Salvage, salvage
-from elaswave.engines.layers.sharded_state import LocalShards, digest_part
+from elaswave.engines.layers.sharded_state import LocalShards, ShardDigests, digest_part
 from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
@@ -177,11 +177,12 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
             origin = _origin_of_new_job(engine, new_number, decision, survey)
         else:
             align_buffers(engine.stage.layers, engine.member.world(), survey.buffer_reports)
-            if engine.member.config.snapshot.verify:
-                damaged = find_damaged_shards(engine, decision, known_damaged)
             origin = _origin_in_members(engine, decision, survey)
         served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
-        table = torch.tensor([len(damaged), *served], dtype=torch.int64)
+        if isinstance(decision, RestorePlan) and engine.member.config.snapshot.verify:
+            of_states = {shard: digests.state for shard, digests in served.items()}
+            damaged = find_damaged_shards(engine, decision, known_damaged, of_states)
+        table = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
         engine.member.world().all_reduce(table)
         num_damaged, total, *weight_digests = table.tolist()
         if num_damaged:
@@ -283,19 +284,22 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
     )
 
 
-def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
-    """Return this worker's part of the digests that verify a state before it is restored.
-
-    First comes the digest of the shards that this worker reports for (`Origin.servers`), then that of their weights in
-    each unit. The sum over all workers is the digest of the whole state.
-    """
-    bounds = stage.layers.table.unit_bounds
-    dtype = stage.weights.dtype
-    part_digests = [
-        digest_part(origin.parts[shard], bounds, dtype)
+def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
+    """Return the digests of the shards that this worker reports for (`Origin.servers`), by shard."""
+    return {
+        shard: digest_part(origin.parts[shard], stage.layers.table.unit_bounds, stage.weights.dtype)
         for shard, server in enumerate(origin.servers)
         if server == worker_id
-    ]
+    }
+
+
+def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]:
+    """Return this worker's part of the digests that verify a state before it is restored.
+
+    First comes the digest of its shards, then that of their weights in each unit. The sum over all workers is the
+    digest of the whole state.
+    """
+    bounds = stage.layers.table.unit_bounds
     units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
     return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 

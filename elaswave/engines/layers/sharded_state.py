@@ -7,6 +7,7 @@ places of failed workers, the survivors stay in their layout, and only the repla
 
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import torch
@@ -17,7 +18,7 @@ from elaswave.config import Snapshot, SnapshotMode
 from elaswave.engines.layers.migration import Migration
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.vote import CommitReport, Vote
-from elaswave.errors import CorruptState, Damaged
+from elaswave.errors import CorruptState, Damaged, PeerLost
 from elaswave.state.numerics.digests import Digests, combine, digest
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
@@ -144,7 +145,10 @@ class LocalShards:
         """
         if self.is_proved:
             return []
-        return [self.optimizer.prefault, *(self.pool.prefault_tasks() if self.mode is SnapshotMode.STATE else ())]
+        tasks: list[Callable[[], object]] = [self.optimizer.prefault]
+        if not isinstance(self.optimizer, DeviceOptimizer):
+            tasks += [copy.prefault_update for copy in self.pool.copies.values()]
+        return [*tasks, *(self.pool.prefault_tasks() if self.mode is SnapshotMode.STATE else ())]
 
     def resume_at(self, version: int, owners: Sequence[str], holders: Sequence[Sequence[int]]) -> None:
         """Continue in this layout with other members, in which this worker keeps the same shards.
@@ -167,7 +171,7 @@ class LocalShards:
         scalars: Scalars,
         exchange: DeviceExchange | None,
     ) -> tuple[ShardSlot, int, ShardDigests]:
-        """Step the optimizer on the own shard, and start to send the update to the holders of its snapshots.
+        """Step the optimizer on the own shard, and send the update to the holders of its snapshots.
 
         From a device without an `exchange`, no update is sent, as commits would wait long for gradients that travel
         through the host; the new state follows during the next step.
@@ -193,14 +197,18 @@ class LocalShards:
         assert slot.version is not None
         if update is not None and is_on_device and exchange is not None:  # the wait for the digests covers it
             self.pool.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
+        elif update is not None:
+            self.pool.start_update(slot.version, slot.scalars, update, scale)
+            # Once the holders have it, this worker's failure no longer costs the step. That of another one is raised
+            # again by the next wait: no recovery may use the new version before the old one's digest was compared.
+            with suppress(PeerLost):
+                self.pool.await_messages()
         before = optimizer.on_device(committed).tensors if settings.verify else {}
         after = optimizer.on_device(slot.version).tensors
         bounds = stage.layers.table.unit_bounds
         old_digest, new_digests = digest_before_and_after(
             optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read
         )
-        if update is not None and not is_on_device:
-            self.pool.start_update(slot.version, slot.scalars, update, scale)
         return slot, old_digest, new_digests
 
     def renew_copies(self) -> None:

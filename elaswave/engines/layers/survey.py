@@ -266,11 +266,11 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
 
 
 def find_damaged_shards(
-    engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer]
+    engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer], digests: Mapping[int, int]
 ) -> set[ShardOffer]:
     """Find and report this worker's shards and snapshots of the decided version whose digest is wrong.
 
-    The `known_damaged` ones are left out.
+    The `known_damaged` ones are left out. `digests` has, by shard, those that the caller has just computed.
     """
     damaged = set()
     for shards in engine.state.kept_shards():
@@ -280,7 +280,8 @@ def find_damaged_shards(
         for offer in shards.offers():
             if offer.version != decision.version or offer in known_damaged:
                 continue
-            if shards.digest(offer.shard, offer.version) != recorded[offer.shard]:
+            digest = digests[offer.shard] if offer.shard in digests else shards.digest(offer.shard, offer.version)
+            if digest != recorded[offer.shard]:
                 damaged.add(offer)
                 kind = "own shard" if offer.owner else "copy of shard"
                 text = f"{describe_offer(offer)} does not have the announced digest; not used"

@@ -69,6 +69,11 @@ class ShardCopy:
         """Return functions that touch the memory of a new copy which its first version does not fill."""
         return [partial(touch_pages, self._complete.raw)]
 
+    def prefault_update(self) -> None:
+        """Touch the host memory in which a new copy receives its first update."""
+        if self.num_elements:
+            touch_pages(self.update_target(1)[0].view(torch.uint8))
+
     def state_target(self) -> torch.Tensor:
         """Return the memory to receive a whole version into; `accept` completes that version."""
         self._in_place = None
@@ -337,9 +342,14 @@ class Pool:
             if transfer.payload is not None and transfer.arrived is not None:
                 self._group.mesh.await_device(transfer.arrived)
             self.progress()
-            self._group.wait([*transfer.sends, *filter(None, transfer.receives.values())])
+            self.await_messages()
         finally:
             self.stop_transfer()
+
+    def await_messages(self) -> None:
+        """Wait for the messages that are under way, and leave the transfer open for `finish`. Raises PeerLost."""
+        assert self._transfer is not None
+        self._group.wait([*self._transfer.sends, *filter(None, self._transfer.receives.values())])
 
     def stop_transfer(self) -> None:
         """Stop sending without waiting, after a member has failed; complete messages count."""
