@@ -300,7 +300,8 @@ LIGHTNING_INTERNALS = Patch(
         "_metric_attributes, _on_before_batch_transfer}",
         "lightning.pytorch.loops.loop:_Loop.{_restarting, _loaded_from_state_dict, _resuming_from_checkpoint}",
         "lightning.pytorch.loops.fit_loop:_FitLoop.{_combined_loader, _combined_loader_states_to_load, _data_fetcher, "
-        "_data_source}",
+        "_data_source, _can_stop_early}",
+        "lightning.pytorch.trainer.connectors.logger_connector.result:_ResultMetric._forward_cache",
         "lightning.pytorch.loops.training_epoch_loop:_TrainingEpochLoop.{_results, _broadcast_sigterm_tensor, "
         "_build_kwargs, _should_accumulate, _should_check_val_epoch, _should_check_val_fx}",
         "lightning.pytorch.loops.optimization.automatic:_AutomaticOptimization._make_closure",

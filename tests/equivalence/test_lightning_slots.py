@@ -11,6 +11,7 @@ from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/lightning_slots_script.py")
 CASE = {"accumulation": 3, "batches": 22, "epochs": 3, "kills": [], "is_sharded": False, "gathers": False}
+CASE |= {"has_hooks": True}
 TIMEOUT_S = 300
 
 pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
@@ -40,6 +41,13 @@ def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(is_s
     assert results_in(killed) == expected, killed
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_workers_without_a_rank_call_the_hooks_of_all_rounds(is_sharded, tmp_path):
+    larger, usual = (results_in(run(tmp_path / str(size), size, 2, is_sharded=is_sharded, batches=20)) for size in (3, 2))
+    assert larger == usual != set()
+
+
 @pytest.mark.parametrize(("ranks", "at_most"), [(3, 5), pytest.param(8, 10, marks=pytest.mark.slow)])
 def test_lightning_shares_out_the_single_batches_of_a_missing_rank(ranks, at_most, tmp_path):
     output = run(tmp_path, ranks - 1, ranks, accumulation=ranks, batches=7 * ranks**2, epochs=1)
@@ -49,5 +57,5 @@ def test_lightning_shares_out_the_single_batches_of_a_missing_rank(ranks, at_mos
 
 
 def test_a_collective_before_lightnings_closure_has_all_ranks(tmp_path):
-    output = run(tmp_path, 3, 3, gathers=True)
+    output = run(tmp_path, 3, 3, gathers=True, has_hooks=False)
     assert re.findall(r"ranks (\[.*?\]);", output) == 27 * ["[0, 1, 2]"], output

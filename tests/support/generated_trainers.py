@@ -30,7 +30,7 @@ TERMS = {
 }
 HOOKS = {
     "trainer": ("on_step_begin", "on_substep_end", "on_pre_optimizer_step", "on_step_end"),
-    "lightning": ("on_before_optimizer_step",),
+    "lightning": ("on_train_batch_start", "on_before_optimizer_step", "on_train_batch_end"),
 }
 """Those in which a script counts."""
 

@@ -21,6 +21,8 @@ def say(line):
 
 
 class Module(lightning.LightningModule):
+    count = 0  # of hooks
+
     def __init__(self):
         super().__init__()
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
@@ -35,11 +37,22 @@ class Module(lightning.LightningModule):
             os.kill(os.getpid(), signal.SIGKILL)
         say(f"batch of step {self.global_step} on {os.getpid()}")
         factor = 1 + index / 10 + self.trainer.fit_loop.total_batch_idx / 20 + self.trainer.is_last_batch
-        loss = factor * self.net(x).square().mean()
+        loss = (factor + self.count % 7 / 7) * self.net(x).square().mean()
         self.log("loss", loss)
         return loss
 
+    if CASE.has_hooks:
+
+        def on_train_batch_start(self, x, index):
+            self.count += 1 + int(torch.randint(3, ()))
+
+        def on_train_batch_end(self, outputs, x, index):
+            self.count += outputs["loss"].numel() + self.trainer.callback_metrics["loss"].numel()
+            if index == 3:
+                self.trainer.save_checkpoint(Path(CASE.folder, "between.ckpt"))
+
     def optimizer_step(self, epoch, index, optimizer, closure):
+        self.count += CASE.has_hooks
         if CASE.gathers:
             say(f"ranks {self.all_gather(torch.tensor(self.global_rank)).tolist()}")
         optimizer.step(closure)

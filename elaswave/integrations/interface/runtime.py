@@ -20,7 +20,7 @@ from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints import marks_for_shapes
-from elaswave.script.loop.idle import as_in_batch, batches_of
+from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.once import Once
@@ -173,12 +173,18 @@ class Runtime:
         """Iterate over this worker's batches as `iter(step)` does; a worker without any gets one without effect."""
         return batches_of(self._loop, step)
 
-    def pause_between_rounds(self, step: Step) -> None:
+    def pause_between_rounds(self, step: Step, **options: bool) -> None:
         """Let a step yield a pause wherever each rank would be between two of its batches; see `is_pause`.
 
         The framework calls its hooks there. All workers get equally many pauses, whichever batches they compute.
+        The `options` are those of `RoundHooks`.
         """
-        step._round_hooks = RoundHooks(self._loop, step)
+        step._round_hooks = RoundHooks(self._loop, step, **options)
+
+    def opening_round(self, step: Step, *, has_hooks: bool) -> AbstractContextManager[None]:
+        """Return the context for hooks that come once in a round, after the step has yielded its first batch."""
+        assert step._round_hooks is not None
+        return step._round_hooks.opening_round(has_hooks=has_hooks)
 
     def is_pause(self, batch: Any) -> bool:
         return batch is END_OF_ROUND
@@ -217,24 +223,6 @@ class Runtime:
     def is_own_batch(self) -> bool:
         """Whether the present batch is in this worker's share, and not another's that it repeats."""
         return self._loop.assignment.is_own
-
-    @property
-    def has_further_batch(self) -> bool:
-        """Whether this worker's share has another batch, so only a failure ends its pass behind the present one."""
-        loop = self._loop
-        return loop.status.is_computing and not loop.replay.is_on and loop.assignment.has_further
-
-    def begin_round(self) -> None:
-        """Say that each worker runs the code from here to its next batch's work once, so collectives there can meet."""
-        self._loop.collectives.begin_round()
-
-    def watch_variables(self) -> Callable[[], list[str]]:
-        """Return a function that names the script's variables which have changed since this call."""
-        return self._loop.script.watch()
-
-    def as_in_batch(self) -> AbstractContextManager[None]:
-        """Return the context for code that the others have run in a batch, if this worker's pass has ended before."""
-        return as_in_batch(self._loop)
 
     @property
     def only_gathers_values(self) -> bool:

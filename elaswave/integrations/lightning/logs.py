@@ -206,10 +206,12 @@ class StepLog:
         self._step: Any = None
         self._options: dict[str, dict[str, Any]] = {}
         self._extremes = dict[str, float]()  # logged by the present batch
+        self._values = dict[str, torch.Tensor]()
 
     def begin_batch(self, step: Step) -> None:
         self._step = step
         self._extremes = {}
+        self._values = {}
 
     def log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
         """Collect a value of `training_step` with the step, and pass other values on to Lightning.
@@ -225,7 +227,8 @@ class StepLog:
         options = more | dict(zip(LOG_OPTIONS, args, strict=False))
         if module._current_fx_name == "training_step":
             self._options[name] = options
-            self._step.log(**{name: torch.as_tensor(value)})
+            self._values[name] = torch.as_tensor(value).detach()
+            self._step.log(**{name: self._values[name]})
             if _reduction_in(options) in EXTREMES:
                 self._extremes[name] = float(value)
                 self._step.collect(self._extremes)
@@ -233,6 +236,25 @@ class StepLog:
         if options.get("sync_dist") and not options.get("rank_zero_only") and world.place is not Place.ALONE:
             value = world.reduce("self.log", torch.as_tensor(value).detach(), _reduction_in(options))
         type(module).log(module, name, value, **options)
+
+    def show_batch(self) -> None:
+        """Put what the last batch has logged into the Trainer's metrics, for the hooks between two batches.
+
+        A value with `sync_dist` stays that of the last step, on which all workers agree.
+        """
+        trainer = self._module.trainer
+        for name, logged in self._values.items():
+            options = self._options[name]
+            if options.get("on_step") is False:
+                continue
+            value = logged.clone().squeeze() if logged.is_floating_point() else logged.float().squeeze()
+            if (result := trainer._results.get(f"training_step.{name}")) is None or result.has_reset:
+                of_step = f"{name}_step" if options.get("on_epoch") else name
+                trainer.callback_metrics.update({name: value, of_step: value})
+                trainer.logged_metrics.update({} if options.get("logger") is False else {of_step: value})
+                trainer.progress_bar_metrics.update({of_step: value.item()} if options.get("prog_bar") else {})
+            elif not options.get("sync_dist"):
+                result._forward_cache = value
 
     def end_step(self, step: Step, *, is_abandoned: bool) -> None:
         """Give Lightning the values that the step's batches have logged, each reduced to one.

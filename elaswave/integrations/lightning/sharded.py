@@ -16,7 +16,7 @@ import torch
 from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
 
 from elaswave.errors import NotElastic
-from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.loops.loop_checks import check_script_state
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
 from elaswave.integrations.lightning.fabric import FabricStrategy
@@ -43,6 +43,7 @@ from elaswave.state.checkpoint import folders, storage, updates
 WEIGHTS = "state_dict"  # keys in a Trainer's checkpoint
 OPTIMIZERS = "optimizer_states"
 METADATA_FILE = "meta.pt"  # in a sharded checkpoint
+SAVES_LATER = "save_checkpoint is called within a step's batches, so its files appear only when these are computed"
 STEP_METHODS = ("training_step", "validation_step", "test_step", "predict_step")
 
 
@@ -197,6 +198,10 @@ class ShardedTrainerStrategy(TrainerStrategy):
             super().save_checkpoint(checkpoint, filepath, storage_options)
         elif (validation := self.by_ranks.present) is not None:  # all workers write, and some may run further ranks
             validation.deferred.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
+        elif self.slots is not None and self.slots.is_within_batches:
+            world.tell(SAVES_LATER)
+            self.slots.rewind(checkpoint)
+            self.slots.after_batches.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self._asked.sharding.sharded_checkpoints:
             owners = {"model": self.lightning_module} | (self._optimizers_by_key() if OPTIMIZERS in checkpoint else {})
             rest = {key: value for key, value in checkpoint.items() if key not in (WEIGHTS, OPTIMIZERS)}

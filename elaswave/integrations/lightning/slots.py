@@ -1,14 +1,15 @@
 """Computes a worker's batches of a step in the iterations of Lightning's own loop.
 
 That loop runs one iteration, a slot, for each batch that a rank accumulates. In a healthy job, a slot computes the
-rank's batch of its round. Whatever else the job gives this worker is computed in the slot of its round, or in the next
-one if that is over. The last slot lies within the optimizer's step: it computes the rest, and sums the gradients.
+rank's batch of its round. A slot ends where the job's step pauses; see `RoundHooks`. The last one lies within the
+optimizer's step: it computes the rest, and sums the gradients.
 """
 
+import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -19,16 +20,14 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.lightning.hook_checks import BATCH_END, BATCH_START, hooks_of_script, watching_batch, watching_gradient_reads, watching_module
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_role
 from elaswave.integrations.lightning.package import Closure, ClosureResult, is_overridden
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step
 
-CHANGES_BEFORE_CLOSURE = (
-    "optimizer_step changes {} before it calls the closure. A failed worker's earlier batches may be computed in that "
-    "closure, so if training_step reads this, a failure changes the result; change it after the closure"
-)
+STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
 
 
 class Slots:
@@ -36,6 +35,7 @@ class Slots:
 
     Attributes:
         step: the job's present step; None before the first.
+        after_batches: functions to call once, when the present step's gradients are summed.
     """
 
     def __init__(self, trainer: Any, runtime: Runtime, ranks: int, log: StepLog, rows: DirectRows) -> None:
@@ -55,18 +55,44 @@ class Slots:
         self._is_summed = False
         self._has_further_slot = False
         self._should_stop = False
-        self._find_changes: Callable[[], list[str]] = list
-        self._after_early_sum = ExitStack()
-        self._without_transfer = ExitStack()
+        self._number_of_result: int | None = None  # of the slot's first own batch
+        self._progress_before_step = dict[str, Any]()
+        self.after_batches = list[Callable[[], None]]()
+        self._hooks = {name for _, name in hooks_of_script(trainer, BATCH_START, BATCH_END, "optimizer_step")}
+        self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
+        self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Let the closures of the Trainer's loop compute whole slots in this context."""
+        """Let the iterations of the Trainer's loop compute whole slots in this context."""
+        loop = self._epoch_loop
         with (
-            replaced(self._epoch_loop.automatic_optimization, _make_closure=self._closure_of_slot),
-            self._without_transfer,
+            replaced(loop, advance=partial(self._advance, loop.advance)),
+            replaced(loop.automatic_optimization, _make_closure=self._closure_of_slot),
+            watching_gradient_reads(self._trainer) if self._ranks * self._num_slots > 1 else nullcontext(),
         ):
             yield
+
+    def _advance(self, plain_advance: Callable[[Any], None], fetcher: Any) -> None:
+        """Run an iteration of the loop. A stop waits for the step's end, as the others need this worker's batches."""
+        trainer = self._trainer
+        trainer.should_stop = trainer.should_stop or self._should_stop
+        with self._phase:
+            plain_advance(fetcher)
+        self._should_stop = self._has_further_slot and trainer.should_stop and trainer.fit_loop._can_stop_early
+        if self._should_stop:
+            world.tell(STOPS_LATER)
+            trainer.should_stop = False
+
+    @property
+    def is_within_batches(self) -> bool:
+        """Whether a step has begun whose gradients aren't summed yet."""
+        return self.step is not None and not self._is_summed
+
+    def rewind(self, checkpoint: dict[str, Any]) -> None:
+        """Let a checkpoint from within a step's batches resume at that step's start, whose weights it has."""
+        if self.is_within_batches and "loops" in checkpoint:
+            checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"] = copy.deepcopy(self._progress_before_step)
 
     @property
     def _num_rounds(self) -> int:
@@ -87,6 +113,10 @@ class Slots:
             raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, "call `fit` anew for another size")
         self.step = step
         self._first_batch = NO_BATCH
+        self._progress_before_step = self._epoch_loop.batch_progress.state_dict()
+        self._runtime.pause_between_rounds(
+            step, opens_rounds=True, has_hooks=bool(self._hooks), shows_gradients=self._has_batch_hooks
+        )
         self._begin_pass()
         update_role()
         self._rows.begin_step()
@@ -94,12 +124,9 @@ class Slots:
         self._first_index = num_begun - num_begun % self._num_slots
         if ends_data:
             self._show_end_of_data()
-        self._has_further_slot = True
+        yield self._batch_of_slot()
         while self._has_further_slot:
-            self._has_further_slot = False
-            self._trainer.should_stop = self._trainer.should_stop or self._should_stop
-            self._should_stop = False
-            self._runtime.begin_round()
+            self._take_batch()
             yield self._batch_of_slot()
 
     def _show_end_of_data(self) -> None:
@@ -112,30 +139,51 @@ class Slots:
 
     def _begin_pass(self) -> None:
         self._is_summed = False
-        self._batches = self._runtime.batches_of(self.step)
+        self._batches = iter(self.step)
         with self._outside_of_hooks():
-            self._next_batch = next(self._batches)
+            self._next_batch = next(self._batches, NO_BATCH)
 
     def _outside_of_hooks(self) -> AbstractContextManager[None]:
         """Return a context that hides the name of the running hook, lest the job take it for a change by a batch."""
         return replaced(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
-        """Return the batch with which the next slot begins; a computed one if this worker has none left."""
+        """Return the batch with which the next slot begins; a computed one if this worker has none in its round."""
+        trainer = self._trainer
+        self._has_further_slot = False
+        self._number_of_result = None
+        transfer = _unchanged  # the script's hooks must not transform a batch twice
         if self._next_batch is NO_BATCH:
             batch = self._first_batch
         elif distance := self._index - self._epoch_loop.batch_progress.current.ready:
             batch = self._on_device(self._next_batch, distance)
         else:
-            return self._next_batch
-        trainer = self._trainer  # the script's hooks must not transform a batch twice
-        self._without_transfer.enter_context(replaced(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
-        self._without_transfer.enter_context(replaced(trainer.strategy, batch_to_device=self._skip_transfer))
+            batch, transfer = self._next_batch, trainer.strategy.batch_to_device
+        if transfer is _unchanged:
+            self._phase.enter_context(replaced(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
+        self._phase.enter_context(replaced(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
         return batch
 
-    def _skip_transfer(self, batch: Any, **_: Any) -> Any:
-        self._without_transfer.close()
+    def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
+        """Transfer the slot's batch, and let all from here to the closure count as hooks of the round."""
+        self._phase.close()
+        batch = transfer(batch, **options)
+        slot = self._epoch_loop.batch_progress.current.ready - self._first_index
+        has_hooks = BATCH_START in self._hooks or ("optimizer_step" in self._hooks and slot + 1 == self._num_rounds)
+        with self._outside_of_hooks():
+            self._phase.enter_context(self._runtime.opening_round(self.step, has_hooks=has_hooks))
+        update_role()
+        if BATCH_START in self._hooks and self._ranks > 1:
+            self._phase.enter_context(watching_batch(batch))
+        if has_hooks and slot:
+            self._watch_module()
         return batch
+
+    def _watch_module(self) -> None:
+        """Report it if the hooks that follow change the module's tensors; compare their values in ever rarer steps."""
+        if self._ranks > 1 and not self._runtime.is_catching_up:
+            is_due = self.step.number.bit_count() == 1
+            self._phase.enter_context(watching_module(self._trainer.lightning_module, compares_values=is_due))
 
     def _on_device(self, batch: Any, distance: int) -> Any:
         """Transfer a batch as the Trainer's loop does, with that loop's counters moved by `distance`."""
@@ -149,18 +197,8 @@ class Slots:
         if self._first_batch is NO_BATCH:
             self._first_batch = kwargs["batch"]
         self._has_further_slot = self._epoch_loop._should_accumulate()
-        if not self._has_further_slot:
-            self._watch_optimizer_hook()
         compute = self._accumulate if self._has_further_slot else self._finish_pass
         return _SlotClosure(partial(compute, kwargs["batch"], optimizer))
-
-    def _watch_optimizer_hook(self) -> None:
-        """Begin to watch what the script's `optimizer_step` changes before its closure, in ever rarer steps."""
-        is_due = self._num_rounds > 1 and self.step.number.bit_count() == 1 and not self._runtime.is_catching_up
-        module = self._trainer.lightning_module
-        if is_due and is_overridden("optimizer_step", module):
-            with replaced(module, _current_fx_name="optimizer_step"):  # as Lightning is about to set it
-                self._find_changes = self._runtime.watch_variables()
 
     @property
     def _distance(self) -> int:
@@ -168,56 +206,52 @@ class Slots:
         return self._index - self._epoch_loop.batch_idx
 
     def _accumulate(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
-        """Compute the batches of a slot that isn't the last, and return the last result and its loss.
-
-        The worker's last batch stays open, as asking for a further one would sum the gradients.
-        """
-        runtime = self._runtime
-        while self._next_batch is not NO_BATCH:
-            self._compute(batch, optimizer)
-            if not runtime.has_further_batch:
-                break
-            if not self._take_batch():  # after a failure, other workers have got the rest
-                self._after_early_sum.enter_context(runtime.as_in_batch())
-            elif self._distance > 0 and runtime.is_own_batch:
-                break
-            else:
-                batch = self._on_device(self._next_batch, self._distance - 1)
+        """Compute the batches of a slot that isn't the last, and return the slot's result and its loss."""
+        self._compute_up_to_pause(batch, optimizer)
         update_role()
-        self._should_stop = self._trainer.should_stop  # the others need this worker until the step ends
-        self._trainer.should_stop = False
+        if self._has_batch_hooks:
+            self._log.show_batch()
+            self._watch_module()
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
-        """Compute all remaining batches and sum the gradients; return the last result, and the mean loss of all.
+        """Compute all remaining batches and sum the gradients; return the slot's result, and the mean loss of all.
 
         An optimizer that calls its closure again, as LBFGS does, gets a further pass over the whole step.
         """
         step = self.step
-        if paths := self._find_changes():
-            world.tell(CHANGES_BEFORE_CLOSURE.format(paths[0]))
-        self._find_changes = list
-        self._after_early_sum.close()
-        if self._is_summed:
+        if self._is_summed and not self._runtime.step_is_abandoned:
             self._begin_pass()
-            batch = self._on_device(self._next_batch, self._distance - 1)
-        if self._next_batch is not NO_BATCH:
-            self._compute(batch, optimizer)
-        while self._take_batch():
-            self._compute(self._on_device(self._next_batch, self._distance - 1), optimizer)
-        self._is_summed = True
+            if self._next_batch is not NO_BATCH:
+                batch = self._on_device(self._next_batch, self._distance - 1)
+        while not self._is_summed:
+            self._compute_up_to_pause(batch, optimizer)
         self._runtime.scale_gradients(self._num_rounds)  # the job takes the mean, and Lightning has divided each loss
         update_role()
         self._rows.end_batches()
         # Lightning weighs logged values by the size of its batch, and an epoch's last one may be smaller.
         with replaced(self._epoch_loop._results, batch=self._first_batch, batch_size=None):
             self._log.end_step(step, is_abandoned=self._runtime.step_is_abandoned)
+        while self.after_batches:
+            self.after_batches.pop(0)()
         return self._result, torch.tensor(step.means.get("loss", math.nan), device=self._trainer.strategy.root_device)
 
+    def _compute_up_to_pause(self, batch: Any, optimizer: Any) -> None:
+        """End the hooks before the closure, and compute the slot's `batch` and those that follow it directly."""
+        with self._outside_of_hooks():
+            self._phase.close()
+        update_role()
+        if self._next_batch is not NO_BATCH:
+            self._compute(batch, optimizer)
+        while self._take_batch():
+            self._compute(self._on_device(self._next_batch, self._distance - 1), optimizer)
+
     def _take_batch(self) -> bool:
-        """Take the job's next batch, and return whether there is one. If not, the gradients are summed."""
+        """Take the job's next batch, and return False if the step pauses or has summed the gradients instead."""
         with self._counters_kept(), self._outside_of_hooks():  # a sharded recovery restores the step's first counters
-            self._next_batch = next(self._batches, NO_BATCH)
+            batch = next(self._batches, NO_BATCH)
+        self._is_summed = batch is NO_BATCH
+        self._next_batch = NO_BATCH if self._runtime.is_pause(batch) else batch
         return self._next_batch is not NO_BATCH
 
     def _compute(self, batch: Any, optimizer: Any) -> None:
@@ -231,8 +265,10 @@ class Slots:
             kwargs = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
             closure = type(optimization)._make_closure(optimization, kwargs, optimizer, loop.batch_idx)
             loss = closure()
-        self._result = closure.consume_result()
-        self._result.closure_loss = None  # frees its graph
+        if self._number_of_result in (None, number := self._runtime.batch_in_step):
+            self._number_of_result = number if self._runtime.is_own_batch else None
+            self._result = closure.consume_result()
+            self._result.closure_loss = None  # frees its graph
         if loss is not None:
             self.step.log(loss=loss * self._num_slots)
 

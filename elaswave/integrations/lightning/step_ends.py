@@ -1,7 +1,6 @@
 """Keeps what needs a whole step from happening between two accumulated batches of Lightning's Trainer.
 
-There the workers have no common state to validate or save. And a failed worker's batches are computed late, so they
-would see what a hook has changed meanwhile.
+There the workers have no common state to validate or save.
 """
 
 import math
@@ -15,17 +14,12 @@ from elaswave.base import lightning_names
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import world
+from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
 from elaswave.integrations.lightning.package import ProgressBar, callbacks
 from elaswave.integrations.trainer.attributes import replaced
 
-BATCH_START = "on_train_batch_start"
-BATCH_END = "on_train_batch_end"
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate
-ONCE_A_STEP = (
-    "runs for each batch under torchrun, but once in a step of {} batches in an elastic job, with the index of its "
-    "first or last batch"
-)
-COUNT_STEPS = "count by trainer.global_step, as in on_before_optimizer_step or optimizer_step"
+ONCE_A_STEP = "{} may save or stop, so it runs only for the last of the accumulated batches"
 VALIDATES_LATER = (
     "val_check_interval comes to {} batches, which ends between two accumulated batches. Such a validation waits for "
     "the end of its step, one update later than under torchrun"
@@ -33,40 +27,27 @@ VALIDATES_LATER = (
 
 
 @contextmanager
-def keeping_steps_whole(trainer: Any, *, is_resumed: bool) -> Iterator[None]:
-    """Let validations, checkpoints and the script's hooks for batches come only between steps in this context.
-
-    A script that has such hooks and accumulates falls back, or gets a warning.
-    """
+def keeping_steps_whole(trainer: Any) -> Iterator[None]:
+    """Let validations, and the callbacks that save or stop, come only between steps in this context."""
     loop = trainer.fit_loop.epoch_loop
-    accumulate = trainer.accumulate_grad_batches
-    if accumulate == 1:
+    if trainer.accumulate_grad_batches == 1:
         yield
         return
-    hooks = [*_batch_hooks_of_script(trainer)]
-    for owner, name in hooks[:1]:
-        hook = f"{type(owner).__name__}.{name}"
-        difference = NotElastic("Trainer(accumulate_grad_batches)", hook, ONCE_A_STEP.format(accumulate), COUNT_STEPS)
-        launched.fall_back_or_warn(difference, is_resumed=is_resumed)
-    hooks += [(callback, BATCH_END) for callback in trainer.callbacks if isinstance(callback, DECIDING_CALLBACKS)]
-    is_due = {BATCH_START: lambda: loop.batch_idx % accumulate == 0, BATCH_END: lambda: not loop._should_accumulate()}
+    for owner, name in hooks_of_script(trainer, BATCH_END):
+        if isinstance(owner, DECIDING_CALLBACKS):
+            world.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
     with ExitStack() as stack:
-        for owner, name in hooks:
-            stack.enter_context(replaced(owner, **{name: partial(_call_if, is_due[name], getattr(owner, name))}))
+        for callback in trainer.callbacks:
+            if isinstance(callback, DECIDING_CALLBACKS):
+                hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
+                stack.enter_context(replaced(callback, on_train_batch_end=hook))
         stack.enter_context(replaced(loop, _should_check_val_fx=partial(_should_validate, loop)))
         yield
 
 
-def _batch_hooks_of_script(trainer: Any) -> Iterator[tuple[Any, str]]:
-    """Yield the owner and name of each hook for training batches that isn't Lightning's own or a progress bar's."""
-    owners = [callback for callback in trainer.callbacks if not isinstance(callback, ProgressBar)]
-    for owner, name in product([trainer.lightning_module, *owners], (BATCH_START, BATCH_END)):
-        if getattr(getattr(owner, name), "__module__", "").partition(".")[0] not in lightning_names.PACKAGES:
-            yield owner, name
-
-
-def _call_if(is_due: Callable[[], bool], hook: Callable[..., Any], *args: Any, **more: Any) -> Any:
-    return hook(*args, **more) if is_due() else None
+def _call_at_step_end(loop: Any, hook: Callable[..., None], *args: Any, **more: Any) -> None:
+    if not loop._should_accumulate():
+        hook(*args, **more)
 
 
 def _should_validate(loop: Any, data_fetcher: Any) -> bool:

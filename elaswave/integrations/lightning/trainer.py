@@ -74,7 +74,8 @@ LIGHTNING_LOOPS = Patch(
         "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
         "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks. "
         "A lock takes the place of the barrier around `prepare_data`. The training loop's closures also compute the "
-        "batches of missing ranks, and validations and hooks that decide wait for the end of an accumulation."
+        "batches of missing ranks, and validations and hooks that decide wait for the end of an accumulation. "
+        "The script's hooks around the backward pass are watched for reads of `.grad`."
     ),
     tested="lightning",
     switch=(
@@ -394,7 +395,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         refuse_synchronized_statistics(trainer, self.lightning_module)
         saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
-        self.__limits.enter_context(keeping_steps_whole(trainer, is_resumed=bool(saved)))
         if fit._combined_loader is None:
             return
         loader = self.__training_loader()
@@ -418,6 +418,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.lightning_module.log = in_place_of(self.lightning_module, "log", step_log.log)
         self.slots = Slots(trainer, self.runtime, self.workers, step_log, self.__rows)
         self.__limits.enter_context(self.slots.installed())
+        self.__limits.enter_context(keeping_steps_whole(trainer))
         self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self.reloads:
@@ -461,6 +462,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
             runs_ahead=True,
+            ranks_in_round=self.workers,
         )
         self.__loader = loader
         loader.begin(steps, progress)
@@ -608,6 +610,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
+        if self.slots is not None:
+            self.slots.rewind(checkpoint)
 
         def write() -> None:
             # Hyperparameters may lead to the Trainer, which holds the job. It is saved as None, as a module's is.

@@ -55,7 +55,7 @@ class SeededBatches:
         self._dataset = loader.dataset
         self._collate = loader.collate_fn
         self._seed = seed
-        self._attribute_generators = list(generators_of([self._dataset]))
+        self.attribute_generators = list(generators_of([self._dataset]))
         self._other_generators: OwnGenerators | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -88,11 +88,11 @@ class SeededBatches:
             others = OwnGenerators()
             self._other_generators = others
             roots = {"dataset": self._dataset, "collate_fn": self._collate}
-            others.find(roots, self._attribute_generators)
+            others.find(roots, self.attribute_generators)
             batch = self._load_seeded(position, load)
-            if not others.find(roots, self._attribute_generators):
+            if not others.find(roots, self.attribute_generators):
                 return batch
-        seed_all(self._seed, DATA, *position, script_generators=self._attribute_generators)
+        seed_all(self._seed, DATA, *position, script_generators=self.attribute_generators)
         with self._other_generators.seeded(self._seed, DATA, *position):
             return load()
 

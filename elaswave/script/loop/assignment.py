@@ -94,9 +94,9 @@ class BatchAssignment:
         return self.counts or self.current >= len(self.all_batches)
 
     @property
-    def has_further(self) -> bool:
-        """Whether this worker has a batch or filler left besides the current one."""
-        return any(number != self.current for number in (*self.missing(), *self._missing_fillers()))
+    def first_left(self) -> int | None:
+        """The number of this worker's next batch or filler; None if it has none left."""
+        return next(iter(self.missing() or self._missing_fillers()), None)
 
     def repeat(self, number: int) -> None:
         """Make another worker's batch the current one. It is computed again, and counts as nothing."""

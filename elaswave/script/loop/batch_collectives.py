@@ -24,6 +24,7 @@ class Place(NamedTuple):
     """The round in which a collective is called, and whether that is before the work of its batch.
 
     With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
+    The pauses for hooks between rounds count as the rounds -1, -2 and so on.
     """
 
     round: int
@@ -77,6 +78,7 @@ class BatchCollectives:
         self._has_results = False  # the knowledge is of this step, and of all its rounds
         self._has_worked = False
         self._has_worked_in_round = False
+        self._num_pauses = 0  # for hooks, in the present pass
         self._has_passed = False
         self._failed_at = -1  # the number of agreements
 
@@ -107,11 +109,14 @@ class BatchCollectives:
     @contextmanager
     def between_rounds(self, number: int) -> Iterator[None]:
         """Answer the collectives of the hooks that all workers call before the round of this batch."""
+        interrupted = self._batch
         self._batch = OpenBatch(number, is_own=False, is_between_rounds=True)
+        self._num_pauses += 1
+        self._has_worked_in_round = False
         try:
             yield
         finally:
-            self._batch = None
+            self._batch = interrupted
 
     def begin_work(self) -> None:
         """Record that the script has come to what it does for each batch.
@@ -127,12 +132,6 @@ class BatchCollectives:
             self._loop.script.snapshot_before_pass()
         self._has_worked = True
         self._has_worked_in_round = True
-
-    def begin_round(self) -> None:
-        """Record that a framework's loop begins an iteration, whose code before the work runs once on each worker."""
-        self._has_worked_in_round = False
-        if self._batch is not None:
-            self._batch.has_begun = False
 
     @property
     def only_gathers_values(self) -> bool:
@@ -179,6 +178,7 @@ class BatchCollectives:
         self._has_results = False
         self._has_worked = False
         self._has_worked_in_round = False
+        self._num_pauses = 0
         self._has_passed = True
         self._loop.script.forget_pass()
 
@@ -213,7 +213,7 @@ class BatchCollectives:
         if batch is None:
             return None
         name = call.partition(" ")[0]
-        place = Place(batch.number // size, not batch.has_begun)
+        place = Place(-self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun)
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
         self._own_size = size
         self.has_called |= batch.has_begun

@@ -146,6 +146,12 @@ class Buffers:
             self._note_start_value(index)
         self.discard_batches()
 
+    def adopt_changes(self) -> None:
+        """Let later batches start with what a hook has left in untrained parameters, and in buffers without a rule."""
+        self._updated_parameters.note_start_values()
+        for index in filter(self._has_changed, range(len(self._refs))):
+            self._note_start_value(index)
+
     def _note_start_value(self, index: int) -> None:
         """Record a buffer's present tensor, value and version, as what every batch is to start with."""
         present = _tensor_of(self._refs[index])

@@ -92,13 +92,16 @@ class ForwardUpdatedParameters:
         return [(parameter._version, parameter.data_ptr() if self._copies_fit else 0) for parameter in self._names]
 
     def begin(self) -> None:
+        self.note_start_values()
+        self.of_first_batch: list[torch.Tensor] = []
+
+    def note_start_values(self) -> None:
         """Record the parameters' present values, which `end_batch` restores after each batch of the pass."""
         if self._start_values:
             torch._foreach_copy_(self._start_values, [parameter.detach() for parameter in self._names])
         elif self._are_moving is not False:
             self._start_values = [parameter.detach().clone() for parameter in self._names]
         self._marks_before = self._write_marks()
-        self.of_first_batch: list[torch.Tensor] = []
 
     def end_batch(self, number: int | None) -> None:
         """Undo what a batch's forward() has done to the untrained parameters, and keep the values of batch 0.

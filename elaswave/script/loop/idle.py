@@ -2,7 +2,6 @@
 
 import copy
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from elaswave.script.data.seeds import AFTER_BATCHES
@@ -35,15 +34,3 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
         parameter.grad = gradient
     loop.buffers.end_batch(None)
     loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
-
-
-@contextmanager
-def as_in_batch(loop: "Loop") -> Iterator[None]:
-    """Treat the code in this context as part of a batch, behind a pass: it waits for nobody, and isn't journaled."""
-    if loop.status.step_is_abandoned:
-        yield
-        return
-    loop.replay.pause()
-    with loop.status.computing(), restoring(loop.generators.keys), loop.opening(0):
-        yield
-    loop.replay.resume()

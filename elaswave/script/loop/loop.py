@@ -180,7 +180,7 @@ class Loop:
         self.may_run_ahead = not script_state.is_off
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
-        self._attribute_generators: list[Generator] = []
+        self.attribute_generators: list[Generator] = []
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
@@ -466,9 +466,9 @@ class Loop:
         self.unused_gradients.begin_loop()
         self.kept.begin_loop()
         self.ranks.begin_loop(self.kind if loader is self.kind.loader else LoopKind())
-        self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
+        self.attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
         variables = {"kept": self.kept.given} if self.script.is_explicit else script_variables()
-        self.generators.find({"modules": self.kept.modules, **variables}, self._attribute_generators)
+        self.generators.find({"modules": self.kept.modules, **variables}, self.attribute_generators)
         self._first_epoch_size = self.batches.size(request.first_epoch)
         self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
         self.status.cursor = replace(self.cursor, next_batch=position.get("place") if position else None)
@@ -771,7 +771,7 @@ class Loop:
 
     def seed_generators(self, *position: int) -> None:
         """Seed the global generators, and those of the models and the data set, by a position in the training."""
-        seed_all(self.cursor.seed, *position, script_generators=self._attribute_generators)
+        seed_all(self.cursor.seed, *position, script_generators=self.attribute_generators)
         if position[-1] < 0:  # between batches, where scripts save the state of generators
             keep_initial_seed(self.cursor.script_seed)
 

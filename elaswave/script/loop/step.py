@@ -270,6 +270,8 @@ class Step(SharedBatches):
                 self._fill_last_round()
                 self._exchange_counts()
                 yield from self._compute_batches_of_others()
+                if self._round_hooks and self._round_hooks.needs_stand_in:
+                    yield from self._compute_stand_in()
                 yield from self._compute_own_batches(sums)
                 yield from self._round_hooks.remaining() if self._round_hooks else ()
                 self._loop.ranks.wait()
@@ -427,18 +429,31 @@ class Step(SharedBatches):
             number, log = loop.rechecks.pending[0]
             batch = self._load(number)
             watcher = log.recording() if log else self._guard_of_first_batch()
-            loop.assignment.repeat(number)
             loop.script.snapshot_before_batch(is_first_batch=not self._has_handed_out)
-            self._begin_batch()
-            try:
-                yield from self._compute(number, batch, is_compared=True, watcher=watcher)
-            except PeerLost:
-                loop.script.put_back()
-                raise
-            loop.gradients.discard()
-            loop.buffers.end_batch(None)
-            loop.script.put_back()
+            yield from self._compute_in_vain(number, batch, is_compared=True, watcher=watcher)
             del loop.rechecks.pending[0]
+
+    def _compute_stand_in(self) -> Iterator[Any]:
+        """Yield the step's first batch without effect. The script counts it only if this worker has no other."""
+        loop = self._loop
+        batch = copy.deepcopy(self._any_loaded(0))
+        if loop.assignment.first_left is not None:
+            loop.script.snapshot_before_batch()
+        yield from self._compute_in_vain(0, batch, is_compared=False)
+
+    def _compute_in_vain(self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None) -> Iterator[Any]:
+        """Yield another worker's batch, and discard its gradients and what it does to buffers and noted variables."""
+        loop = self._loop
+        loop.assignment.repeat(number)
+        self._begin_batch()
+        try:
+            yield from self._compute(number, batch, is_compared=is_compared, watcher=watcher)
+        except PeerLost:
+            loop.script.put_back()
+            raise
+        loop.gradients.discard()
+        loop.buffers.end_batch(None)
+        loop.script.put_back()
 
     def _compute(self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None) -> Iterator[Any]:
         """Let the script compute a batch, and keep the digests of its gradients if it `is_compared` in a check."""

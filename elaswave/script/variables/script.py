@@ -1,6 +1,7 @@
 """What one training knows of the script's own variables and objects."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
@@ -168,11 +169,6 @@ class Script:
         self.moved_iterators |= undo.moved_iterators()
         return paths
 
-    def watch(self) -> Callable[[], list[str]]:
-        """Return a function that gives the paths of the variables which have changed since this call."""
-        undo = self._snapshot()
-        return list if undo is None else undo.other_values
-
     def watch_iterators(self) -> Callable[[], bool]:
         """Return a function that tells whether an iterator of the script has advanced since this call."""
         held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
@@ -257,6 +253,22 @@ class Script:
     def will_put_back(self) -> bool:
         """Whether the script's changes in the present batch will be undone afterwards."""
         return self._before_batch is not None or self._before_iteration is not None
+
+    @contextmanager
+    def lasting(self) -> Iterator[None]:
+        """Let the changes in this context stay, also within a batch that is to leave no trace."""
+        if self._before_batch is None:
+            yield
+            return
+        of_batch = [(part, before, part.read()) for part, before in self._before_batch.changed_parts()]
+        self._before_batch = None
+        yield
+        of_batch = [(part, before, after) for part, before, after in of_batch if part.holds(after)]
+        for part, before, _ in of_batch:
+            part.write(before)
+        self._before_batch = self._snapshot()
+        for part, _, after in of_batch:
+            part.write(after)
 
     def carried_values(self) -> list[str]:
         """Return the paths of the values that a batch's second computation has left different from its first.

@@ -35,6 +35,10 @@ class Timeline:
     def add_round(self, before_hooks: Undo | None) -> None:
         """Record what the hooks have changed since their snapshot, and begin the next round."""
         self.round += 1
+        self.amend_round(before_hooks)
+
+    def amend_round(self, before_hooks: Undo | None) -> None:
+        """Record what hooks have changed since their snapshot as values of the present round."""
         if before_hooks is None:
             return
         self.unrecorded.update(before_hooks.too_large())
@@ -42,7 +46,7 @@ class Timeline:
             if part.path not in self.unrecorded:
                 self._tracks.setdefault((id(part.holder), part.name), _Track(part, [before] * self.round))
         for track in self._tracks.values():
-            track.values.append(track.part.read())
+            track.values[self.round :] = [track.part.read()]
 
     def show(self, number: int) -> None:
         """Give the variables their values of a round."""
@@ -54,6 +58,10 @@ class Timeline:
         """Show a batch the values of its round. A variable that the batch changes, too, keeps that change."""
         self.show(number)
         yield
+        self.leave_round(number)
+
+    def leave_round(self, number: int) -> None:
+        """Show the present round again, and give up the variables that a batch of this round has changed."""
         for key, track in [*self._tracks.items()]:
             if not track.part.holds(track.values[number]):
                 self.unrecorded.add(self._tracks.pop(key).part.path)

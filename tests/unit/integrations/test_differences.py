@@ -88,15 +88,23 @@ def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_hook_that_would_miss_accumulated_batches_is_named(accumulate, differences):
-    class Counter(lightning.Callback):
-        def on_train_batch_end(self, *_):
-            pass
+@pytest.mark.parametrize("change", ["weights", "data", "batch"])
+def test_a_hook_whose_change_a_takeover_would_miss_is_named(change, accumulate, differences, monkeypatch):
+    class Changing(lightning.Callback):
+        def on_train_batch_start(self, trainer, module, batch, index):
+            if change == "batch":
+                batch.mul_(2)
 
+        def on_train_batch_end(self, trainer, module, *_):
+            if change != "batch":
+                (module.layer.bias.data if change == "data" else module.layer.bias.detach()).mul_(2)
+
+    monkeypatch.setenv("ELASWAVE_WORKERS", "2")
     options = {"logger": False, "enable_checkpointing": False, "accumulate_grad_batches": accumulate}
-    trainer = lightning.Trainer(strategy=elastic_lightning.NAME, max_steps=1, callbacks=Counter(), **options)
+    trainer = lightning.Trainer(strategy=elastic_lightning.NAME, max_steps=1, callbacks=Changing(), **options)
     trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
-    assert ["Counter.on_train_batch_end" in text for text in differences] == [True] * (accumulate > 1)
+    words = "changes its batch" if change == "batch" else "changes the module's weights"
+    assert [words in text for text in {*differences}] == [True] * (accumulate > 1 or change == "batch")
 
 
 @pytest.mark.parametrize(

@@ -127,19 +127,64 @@ def test_a_stop_and_a_timed_checkpoint_wait_for_it_too(tmp_path):
     assert [loop["epoch_loop.batch_progress"]["total"]["ready"] for loop in loops] == [3, 6]
 
 
-@pytest.mark.parametrize("is_before", [False, True])
-def test_a_change_that_late_batches_would_see_is_named(is_before, told):
-    class Counting:
-        def on_train_start(self):
-            self.count = 0
+class WithBatchHooks:
+    """The loss depends on a counter, a buffer and an untrained parameter that the hooks change."""
 
-        def optimizer_step(self, epoch, index, optimizer, closure):
-            self.count += is_before
-            optimizer.step(closure)
-            self.count += 1
+    def setup(self, stage):
+        self.count = 0
+        self.register_buffer("scale", torch.ones(1))
+        self.teacher = nn.Parameter(torch.ones(1), requires_grad=False)
 
-    fit(Counting, max_steps=1)
-    assert [".count before it calls the closure" in line for line in told] == [True] * is_before
+    def on_train_batch_start(self, batch, index):
+        self.count += 1
+        self.scale.mul_(0.9)
+        self.note("start", index, float(batch), index % 3 and round(float(self.weight.grad), 3))
+
+    def training_step(self, batch, index):
+        loss = super().training_step(batch, index) * (self.scale * self.teacher).sum() * (1 + self.count % 4)
+        self.log("loss", loss, on_epoch=True)
+        return loss
+
+    def on_train_batch_end(self, outputs, batch, index):
+        self.count += 2
+        self.teacher.mul_(0.9)
+        logged = self.trainer.callback_metrics["loss"] if index % 3 < 2 else 0
+        self.note("end", index, *(round(float(value), 3) for value in (outputs["loss"], self.weight.grad, logged)))
+
+    def optimizer_step(self, epoch, index, optimizer, closure):
+        self.count += 1
+        optimizer.step(closure)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD([self.weight], 0.01)
+
+
+def test_batch_hooks_see_and_change_what_they_do_with_lightnings_own_strategy():
+    stock, elastic = fit(WithBatchHooks, strategy="auto"), fit(WithBatchHooks)
+    assert elastic.calls == stock.calls
+    torch.testing.assert_close(elastic.state_dict(), stock.state_dict())
+
+
+@pytest.mark.parametrize("saved_at", [0, 3, 4])
+def test_a_checkpoint_from_between_two_batches_resumes_at_their_step(saved_at, tmp_path):
+    class Saving:
+        def on_train_batch_end(self, outputs, batch, index):
+            if (self.current_epoch, index) == (1, saved_at):
+                self.trainer.save_checkpoint(tmp_path / "saved")
+
+    whole, resumed = fit(Saving), fit(resume=tmp_path / "saved")
+    assert calls_of(resumed, "batch") == calls_of(whole, "batch")[16 + saved_at // 3 * 3 :]
+    assert torch.equal(resumed.weight, whole.weight)
+
+
+@pytest.mark.parametrize("attribute", ["grad", "data"])
+def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_named(attribute, told):
+    class Reading:
+        def on_after_backward(self):
+            getattr(self.weight, attribute).norm()
+
+    fit(Reading, max_steps=1)
+    assert ["Mixed.on_after_backward reads .grad" in line for line in {*told}] == [True] * (attribute == "grad")
 
 
 class Growing:
