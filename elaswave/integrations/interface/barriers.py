@@ -50,7 +50,7 @@ class Barriers:
         self.count += not self._are_skipped
         caller = successor.find_caller(1, is_of_group)
         if caller is None or is_framework(caller) or self._are_skipped or main_tasks.is_alone:
-            self.framework_barrier()
+            self._framework_barrier()
         elif self._world.imitated is not None:
             self._world.imitated.gather("barrier", None)
         elif loop is None:
@@ -70,19 +70,20 @@ class Barriers:
         else:
             loop.files.on_main(self._barrier)
 
-    def framework_barrier(self, name: str | None = None) -> None:
+    def _framework_barrier(self) -> None:
         """Serve a framework's barrier, which waits for all workers if the script calls it.
 
-        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone. Those of
-        Lightning's Trainer have a `name`.
+        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone.
         """
-        if self._are_skipped:
-            return
         caller = successor.find_caller(1, relays_barrier)
-        is_of_script = not name if caller is None else not is_framework(caller)
-        if name and not is_of_script:
-            self._role.pass_barrier()
-        elif not self._pass_barrier() and is_of_script:
+        if caller is None or not is_framework(caller):
+            self.meet()
+        elif not self._are_skipped:
+            self._pass_barrier()
+
+    def meet(self) -> None:
+        """Wait for all workers, whoever calls, unless barriers are `skipped`."""
+        if not (self._are_skipped or self._pass_barrier()):
             self.wait_for_workers()
 
     def _pass_barrier(self) -> bool:

@@ -74,6 +74,8 @@ class DefaultGroup:
         self._numbers = itertools.count()
         self._backend = "gloo"
         self._of_ranks: RankGroup | None = None
+        self._is_named = False
+        self._is_hidden: Callable[[], object] = bool
 
     def install(self) -> None:
         DEFAULT_GROUP.check()
@@ -89,8 +91,13 @@ class DefaultGroup:
         unpickler = c10d._unpickler
         c10d._unpickler = lambda file: (PeerUnpickler if self._has_framework() else unpickler)(file)  # type: ignore[assignment]
 
+    def hide_until_named(self, condition: Callable[[], object]) -> None:
+        """Let `is_initialized` deny the group on a condition, until a framework that makes it calls `name_backend`."""
+        self._is_hidden = lambda: not self._is_named and condition()
+
     def name_backend(self, device: torch.device, asked: str | None = None) -> str:
         """Let the group call itself as the backend that the framework would take, and return that name."""
+        self._is_named = True
         self._backend = asked or dist.Backend.default_device_backend_map.get(device.type, "gloo")
         if self._of_ranks is not None:
             self._describe(self._of_ranks)
@@ -134,7 +141,7 @@ class DefaultGroup:
         group = self._choose()
         if group is not self._of_ranks:
             return group is not None
-        return self._world.has_other_ranks or present.call is not None
+        return (self._world.has_other_ranks and not self._is_hidden()) or present.call is not None
 
     def _keeping_ranks(self, destroy: Callable[[Any], None]) -> Callable[..., None]:
         """Return a `destroy_process_group` that leaves the group of all ranks, which a further training needs."""

@@ -71,7 +71,6 @@ class World:
         self.collectives = Collectives(self, role, self._before, self._after)
         self.barriers = Barriers(self, role, self._before)
         self.barrier = self.barriers.barrier
-        self.framework_barrier = self.barriers.framework_barrier
         self.wait_for_workers = self.barriers.wait_for_workers
         self.without_barriers = self.barriers.skipped
         self._pid = os.getpid()

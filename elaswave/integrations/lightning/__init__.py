@@ -55,6 +55,7 @@ LIGHTNING_CONNECTORS = Patch(
 __all__ = ["FabricStrategy", "TrainerStrategy"]
 
 launched.hide_launcher()  # before a script makes a Trainer
+launched.default_group.hide_until_named(lambda: launched.unedited_script)
 
 NAME = "elaswave"
 SHARDING_STRATEGIES = (

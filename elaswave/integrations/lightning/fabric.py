@@ -103,6 +103,8 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         job: the job to train in; by default a new one, which ends with the script.
     """
 
+    broadcast_name = "fabric.broadcast"
+
     def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
         FABRIC_SCHEDULER.check()
         launched.check_launcher()
@@ -144,9 +146,6 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         """Whether this worker logs and writes; if it is lost, another one does."""
         return role.claim_main_task()
 
-    def barrier(self, *args: Any, **more: Any) -> None:
-        world.framework_barrier()
-
     def all_reduce(self, tensor: Any, group: Any = None, reduce_op: Any = "mean") -> Any:
         return run_reduction(super().all_reduce, tensor, group, reduce_op)
 
@@ -155,9 +154,6 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         return bool(
             self.all_reduce(torch.tensor(int(decision), device=self.root_device), None, "min" if all else "max")
         )
-
-    def broadcast(self, obj: Any, src: int = 0) -> Any:
-        return world.broadcast("fabric.broadcast", obj, src)
 
     @property
     def is_whole(self) -> bool:

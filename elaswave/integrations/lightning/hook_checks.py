@@ -48,7 +48,7 @@ def hooks_of_script(trainer: Any, *names: str) -> list[tuple[Any, str]]:
 
 
 def _is_of_library(hook: Any) -> bool:
-    return getattr(hook, "__module__", "").partition(".")[0] in (*lightning_names.PACKAGES, "torch")
+    return getattr(hook, "__module__", "").partition(".")[0] in lightning_names.PACKAGES
 
 
 @contextmanager

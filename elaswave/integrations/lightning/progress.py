@@ -11,13 +11,17 @@ from elaswave.base.log import log
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface import launched
+from elaswave.integrations.lightning.hook_checks import hooks_of_script
 from elaswave.job import Job
+from elaswave.script.kept import AlwaysStorable
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
 
 KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
 WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
 COUNTS_BATCHES_KEY = "counts_batches"  # in a state; one without it has counted each step as one batch
+SAVES_EACH_STEP = "{} also runs after each step, as a sharded job takes the state for its snapshot through it"
 COUNTED_STEPS = (
     "the checkpoint is of a release in which Lightning took a step for one batch; from here on, as under torchrun, it "
     "divides each loss by accumulate_grad_batches, which may change the last digits, and its hooks, a scheduler's "
@@ -25,7 +29,7 @@ COUNTED_STEPS = (
 )
 
 
-class Progress:
+class Progress(AlwaysStorable):
     """The position of a Trainer as an object with a state: its counters, and what checkpoints have of other objects.
 
     Attributes:
@@ -40,6 +44,11 @@ class Progress:
         self._pending_loop_state = dict[str, Any]()
         self._unsendable_parts = set[str]()
         self._loaded_state: dict[str, Any] = {"inside": False}
+        save_hooks = hooks_of_script(trainer, "on_save_checkpoint")
+        save_hooks += [hook for hook in hooks_of_script(trainer, "state_dict") if hook[0] is not trainer.lightning_module]
+        self._spares_hooks = bool(save_hooks and launched.unedited_script) and not is_sharded
+        for owner, name in save_hooks[:1] if is_sharded else ():
+            world.tell(SAVES_EACH_STEP.format(f"{type(owner).__name__}.{name}"))
 
     def state_dict(self) -> dict[str, Any]:
         if not self.is_running:
@@ -128,7 +137,12 @@ class Progress:
         connector._loaded_checkpoint = {}
 
     def compare_weights(self, job: Job) -> None:
-        """Check that all workers have the same weights in callbacks and hooks, such as averaged ones."""
+        """Check that all workers have the same weights in callbacks and hooks, such as averaged ones.
+
+        An unedited script's own save hooks aren't called for that, as torchrun wouldn't call them here.
+        """
+        if self._spares_hooks:
+            return
         leaves, _ = tree_flatten_with_path(self._reduced_checkpoint())
         weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:

@@ -141,12 +141,6 @@ class ShardedTrainerStrategy(TrainerStrategy):
         self.lightning_module._device_mesh = self._mesh
         super().setup_environment()
 
-    def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
-        """Serve a barrier, and skip the sanity check on a worker that has joined a running training."""
-        super().barrier(name, *args, **more)
-        if name == "run-stage" and self.trainer.state.fn == TrainerFn.FITTING and not self.runtime.has_begun_with_all:
-            self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
-
     def tensor_init_context(self, empty_init: bool | None = None) -> Any:
         return _init_context(self.precision_plugin.tensor_init_context(), is_empty=bool(empty_init))
 

@@ -376,13 +376,28 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Serve a barrier, and at the one named "run-stage" of `fit`, enter the job together with the others.
 
-        Lightning calls that barrier when all is restored and the Trainer is about to run.
+        Lightning calls that barrier when all is restored and the Trainer is about to run. Its named barriers
+        around the setup don't wait, as a new worker comes to them alone.
         """
-        world.framework_barrier(name)
+        if name == "Trainer.save_checkpoint" and launched.unedited_script and not self.__saves_without_barrier:
+            world.barriers.meet()
+        elif name and not is_script_calling():
+            role.pass_barrier()
+        else:
+            super().barrier(name, *args, **more)
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)
             self.__enter_job()
+            if self.is_sharded and not self.runtime.has_begun_with_all:
+                self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
+
+    @property
+    def __saves_without_barrier(self) -> bool:
+        """Whether a save needs no barrier here: the workers have met in it, or one saves alone after its error."""
+        if self.trainer.interrupted:
+            return True
+        return self.by_ranks.present is None and self.job is not None and self.runtime.is_between_batches
 
     def __enter_job(self) -> None:
         """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
@@ -574,12 +589,12 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         The script's own calls, and those in a validation by ranks, may name another `src`.
         """
         if self.by_ranks.present is not None:
-            return world.broadcast("strategy.broadcast", obj, src)
+            return super().broadcast(obj, src)
         is_between_batches = self.job is not None and self.runtime.is_between_batches
         if is_between_batches and isinstance(obj, PLAIN) and src == 0:
             return self.job.on_main(lambda: obj)
         if is_script_calling():
-            return world.broadcast("strategy.broadcast", obj, src)
+            return super().broadcast(obj, src)
         is_name = isinstance(obj, str | Path) and role.is_in_setup  # such as that of the checkpoints' folder
         return type(obj)(launched.name_of_main_worker(str(obj))) if is_name else obj
 

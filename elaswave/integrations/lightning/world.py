@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface.accelerate_state import answered_by
 from elaswave.integrations.interface.launched import default_group, role, world
-from elaswave.integrations.interface.process_group import FrameworkCall, run_collective
+from elaswave.integrations.interface.process_group import FrameworkCall, calling, run_collective
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler
 
 
@@ -28,6 +28,7 @@ _AnyStrategy: Any = object  # tells type checkers that the attributes of `InWorl
 class InWorld(_AnyStrategy):
     """A mixin that gives a DDP strategy the size, ranks and process group of `world`; put it first among the bases."""
 
+    broadcast_name = "strategy.broadcast"  # in messages
     world_size: Any = answered_by(lambda: world.size)
     global_rank: Any = answered_by(claim_global_rank)
     local_rank: Any = answered_by(world.claim_local_rank)
@@ -45,6 +46,13 @@ class InWorld(_AnyStrategy):
 
     def _configure_launcher(self) -> None:
         """Leave the strategy without a launcher, as the agent starts all workers."""
+
+    def barrier(self, *args: Any, **more: Any) -> None:
+        with calling(FrameworkCall("barrier")):  # so that it finds the group also behind an undivided evaluation
+            super().barrier(*args, **more)
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        return run_collective(world, FrameworkCall(self.broadcast_name), partial(super().broadcast, src=src), obj)
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
         gather = partial(super().all_gather, group=group, sync_grads=sync_grads)

@@ -89,7 +89,7 @@ def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("change", ["weights", "data", "batch"])
-def test_a_hook_whose_change_a_takeover_would_miss_is_named(change, accumulate, differences, monkeypatch):
+def test_a_hook_whose_change_a_takeover_would_miss_is_named(change, accumulate, differences):
     class Changing(lightning.Callback):
         def on_train_batch_start(self, trainer, module, batch, index):
             if change == "batch":
@@ -99,7 +99,6 @@ def test_a_hook_whose_change_a_takeover_would_miss_is_named(change, accumulate, 
             if change != "batch":
                 (module.layer.bias.data if change == "data" else module.layer.bias.detach()).mul_(2)
 
-    monkeypatch.setenv("ELASWAVE_WORKERS", "2")
     options = {"logger": False, "enable_checkpointing": False, "accumulate_grad_batches": accumulate}
     trainer = lightning.Trainer(strategy=elastic_lightning.NAME, max_steps=1, callbacks=Changing(), **options)
     trainer.fit(Lazy("lightning.pytorch.demos.boring_classes").BoringModel())
