@@ -44,7 +44,9 @@ def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(is_s
 @pytest.mark.slow
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_workers_without_a_rank_call_the_hooks_of_all_rounds(is_sharded, tmp_path):
-    larger, usual = (results_in(run(tmp_path / str(size), size, 2, is_sharded=is_sharded, batches=20)) for size in (3, 2))
+    larger, usual = (
+        results_in(run(tmp_path / str(size), size, 2, is_sharded=is_sharded, batches=20)) for size in (3, 2)
+    )
     assert larger == usual != set()
 
 

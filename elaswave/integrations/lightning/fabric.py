@@ -30,8 +30,7 @@ from elaswave.integrations.lightning.package import (
     _update_fabric_loader,
     of_fabric,
 )
-from elaswave.integrations.lightning.trainer import device_of, seed_of_lightning
-from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction
+from elaswave.integrations.lightning.world import InWorld, device_of, name_backend, run_reduction, seed_of_lightning
 from elaswave.job import Job
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 

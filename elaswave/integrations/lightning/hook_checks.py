@@ -70,7 +70,9 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
     given: list[Any] = [*chain(module.parameters(), module.buffers())]  # FSDP swaps them in a forward pass
 
     def marks() -> tuple[Any, ...]:
-        tensors = [*filter(is_plain, (tensor.detach().to_local() if is_sharded(tensor) else tensor for tensor in given))]
+        tensors = [
+            *filter(is_plain, (tensor.detach().to_local() if is_sharded(tensor) else tensor for tensor in given))
+        ]
         digest = compares_values and digest_of_all({str(index): flat(one) for index, one in enumerate(tensors)})
         return digest, *map(_write_mark, chain(given, module.buffers()))
 

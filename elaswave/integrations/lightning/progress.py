@@ -9,9 +9,9 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 
 from elaswave.base.log import log
 from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.interface import launched
 from elaswave.integrations.lightning.hook_checks import hooks_of_script
 from elaswave.job import Job
 from elaswave.script.kept import AlwaysStorable
@@ -45,7 +45,9 @@ class Progress(AlwaysStorable):
         self._unsendable_parts = set[str]()
         self._loaded_state: dict[str, Any] = {"inside": False}
         save_hooks = hooks_of_script(trainer, "on_save_checkpoint")
-        save_hooks += [hook for hook in hooks_of_script(trainer, "state_dict") if hook[0] is not trainer.lightning_module]
+        save_hooks += [
+            hook for hook in hooks_of_script(trainer, "state_dict") if hook[0] is not trainer.lightning_module
+        ]
         self._spares_hooks = bool(save_hooks and launched.unedited_script) and not is_sharded
         for owner, name in save_hooks[:1] if is_sharded else ():
             world.tell(SAVES_EACH_STEP.format(f"{type(owner).__name__}.{name}"))

@@ -24,7 +24,8 @@ from elaswave.integrations.lightning.package import ProgressBar, TrainerFn, is_o
 from elaswave.integrations.lightning.progress import Progress
 from elaswave.integrations.lightning.sharding_options import ShardingStrategy
 from elaswave.integrations.lightning.steps import StepLoader
-from elaswave.integrations.lightning.trainer import TrainerStrategy, seed_of_lightning
+from elaswave.integrations.lightning.trainer import TrainerStrategy
+from elaswave.integrations.lightning.world import seed_of_lightning
 from elaswave.integrations.sharding.exports import prepare_exports
 from elaswave.integrations.sharding.model import job_for_sharded_models
 from elaswave.integrations.sharding.states import (

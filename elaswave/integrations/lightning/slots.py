@@ -20,9 +20,16 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
-from elaswave.integrations.lightning.hook_checks import BATCH_END, BATCH_START, hooks_of_script, watching_batch, watching_gradient_reads, watching_module
+from elaswave.integrations.lightning.hook_checks import (
+    BATCH_END,
+    BATCH_START,
+    hooks_of_script,
+    watching_batch,
+    watching_gradient_reads,
+    watching_module,
+)
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_role
-from elaswave.integrations.lightning.package import Closure, ClosureResult, is_overridden
+from elaswave.integrations.lightning.package import Closure, ClosureResult
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step

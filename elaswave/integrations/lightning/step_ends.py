@@ -7,15 +7,11 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from itertools import product
 from typing import Any
 
-from elaswave.base import lightning_names
-from elaswave.errors import NotElastic
-from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.lightning.hook_checks import BATCH_END, hooks_of_script
-from elaswave.integrations.lightning.package import ProgressBar, callbacks
+from elaswave.integrations.lightning.package import callbacks
 from elaswave.integrations.trainer.attributes import replaced
 
 DECIDING_CALLBACKS = (callbacks.Checkpoint, callbacks.Timer, callbacks.SpikeDetection)  # they save, stop or communicate

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
@@ -40,23 +39,23 @@ from elaswave.integrations.lightning.logs import (
     update_role,
 )
 from elaswave.integrations.lightning.monitors import steering_metrics
-from elaswave.integrations.lightning.package import (
-    CPUAccelerator,
-    TrainerFn,
-    TrainerStatus,
-    callbacks,
-    data_connector,
-    has_len,
-    is_param_in_hook_signature,
-    of_trainer,
-)
+from elaswave.integrations.lightning.package import TrainerFn, TrainerStatus, data_connector, has_len, of_trainer
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.ranks import ValidationByRanks
+from elaswave.integrations.lightning.refusals import refuse_inelastic_options, refuse_synchronized_statistics
 from elaswave.integrations.lightning.slots import Slots, transferred
 from elaswave.integrations.lightning.step_ends import keeping_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.validation import divided
-from elaswave.integrations.lightning.world import DividedPrediction, InWorld, name_backend, run_reduction
+from elaswave.integrations.lightning.world import (
+    SEED_VARIABLE,
+    DividedPrediction,
+    InWorld,
+    device_of,
+    name_backend,
+    run_reduction,
+    seed_of_lightning,
+)
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.job import Job
 from elaswave.launch.worker import arrival
@@ -83,58 +82,10 @@ LIGHTNING_LOOPS = Patch(
     ),
 )
 
-REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
-    callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",
-    callbacks.StochasticWeightAveraging: "keep torch.optim.swa_utils.AveragedModel in the module, and update it after "
-    "a step",
-    callbacks.BatchSizeFinder: "run it with another strategy before",
-    callbacks.LearningRateFinder: "run it with another strategy before",
-}
 OWN_DECISION = (
     "the script calls reduce_boolean_decision, and the ranks have logged different values of {names}. Here its "
     "callbacks get those of rank 0 on every rank; if it decides by them, log them with sync_dist=True"
 )
-SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
-
-
-def device_of(accelerator: Any) -> torch.device:
-    if accelerator is None or type(accelerator).__name__ == CPUAccelerator.__name__:
-        return torch.device("cpu")
-    return accelerator.get_parallel_devices([launched.device_index or 0])[0]
-
-
-def seed_of_lightning() -> int | None:
-    return int(os.environ[SEED_VARIABLE]) if SEED_VARIABLE in os.environ else None
-
-
-def refuse_inelastic_options(trainer: Any, module: Any) -> None:
-    for kind, remedy in REFUSED_CALLBACKS.items():
-        if any(isinstance(callback, kind) for callback in trainer.callbacks):
-            raise NotElastic("Trainer(callbacks=...)", kind.__name__, "is not elastic", remedy)
-    if not module.automatic_optimization:
-        reason = "a step is made by the Trainer"
-        remedy = "for several optimizers write the loop yourself, see docs/loop.md"
-        raise NotElastic("automatic_optimization", False, reason, remedy)
-    if getattr(trainer, "_val_check_time_interval", None) is not None:
-        raise NotElastic("Trainer(val_check_interval)", "a time", "workers have different clocks", "count batches")
-    interval = trainer.val_check_interval
-    if isinstance(interval, int) and trainer.limit_val_batches and interval % trainer.accumulate_grad_batches:
-        remedy = f"use a multiple of accumulate_grad_batches, {trainer.accumulate_grad_batches}"
-        raise NotElastic("Trainer(val_check_interval)", interval, "would validate within a step", remedy)
-    if is_param_in_hook_signature(module.training_step, "dataloader_iter", explicit=True):
-        raise NotElastic("training_step", "dataloader_iter", "takes batches that the job shares out", "take one batch")
-
-
-def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
-    """Raise NotElastic if `sync_batchnorm` is set and the module has batch normalization layers.
-
-    Call this when `configure_model` has run. Without such layers the option changes nothing.
-    """
-    names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
-    if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
-        reason = f"would normalize {name} over all ranks"
-        remedy = "leave it out, and its running statistics are means over the step"
-        raise NotElastic("Trainer(sync_batchnorm)", True, reason, remedy)
 
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:

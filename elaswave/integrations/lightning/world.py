@@ -1,5 +1,6 @@
 """Lets Lightning's DDP strategies run on the process group of a job's ranks."""
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -8,10 +9,23 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.errors import ConfigError
+from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.accelerate_state import answered_by
 from elaswave.integrations.interface.launched import default_group, role, world
 from elaswave.integrations.interface.process_group import FrameworkCall, calling, run_collective
-from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler
+from elaswave.integrations.lightning.package import CPUAccelerator, RunningStage, _get_distributed_sampler
+
+SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
+
+
+def device_of(accelerator: Any) -> torch.device:
+    if accelerator is None or type(accelerator).__name__ == CPUAccelerator.__name__:
+        return torch.device("cpu")
+    return accelerator.get_parallel_devices([launched.device_index or 0])[0]
+
+
+def seed_of_lightning() -> int | None:
+    return int(os.environ[SEED_VARIABLE]) if SEED_VARIABLE in os.environ else None
 
 
 def claim_global_rank() -> int:

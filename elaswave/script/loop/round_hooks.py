@@ -40,7 +40,13 @@ class RoundHooks:
     """
 
     def __init__(
-        self, loop: "Loop", step: "Step", *, opens_rounds: bool = False, has_hooks: bool = True, shows_gradients: bool = True
+        self,
+        loop: "Loop",
+        step: "Step",
+        *,
+        opens_rounds: bool = False,
+        has_hooks: bool = True,
+        shows_gradients: bool = True,
     ) -> None:
         self._loop = loop
         self._step = step
