@@ -1,6 +1,6 @@
 """Lightning's Trainer: two epochs of eight batches, with validations and checkpoints.
 
-The option "hooks" adds the hooks for batches, and makes its calls there, between two accumulated batches.
+The option "hooks" adds the hooks for batches, and makes its calls there. It accumulates only with "accumulates".
 A batch has one sample, as ElasWave deals the shuffled samples of a round to the ranks in another way.
 """
 
@@ -78,10 +78,10 @@ class Callback(lightning.Callback):
     if HAS_HOOKS:
 
         def on_train_batch_start(self, trainer, pl_module, batch, batch_idx):
-            visit("in on_train_batch_start", trainer.global_step == STEP and batch_idx == 1)
+            visit("in on_train_batch_start", (trainer.current_epoch, batch_idx) == (1, 1))
 
         def on_train_batch_end(self, trainer, pl_module, outputs, batch, batch_idx):
-            visit("in on_train_batch_end", trainer.global_step == STEP and batch_idx == 0)
+            visit("in on_train_batch_end", (trainer.current_epoch, batch_idx) == (1, 2))
 
 
 class Logger(lightning.pytorch.loggers.Logger):
@@ -119,7 +119,7 @@ trainer = lightning.Trainer(
     devices=SIZE,
     strategy="ddp",
     max_epochs=2,
-    accumulate_grad_batches=2,
+    accumulate_grad_batches=1 if HAS_HOOKS and "accumulates" not in watch.OPTIONS else 2,
     gradient_clip_val=0.3,
     log_every_n_steps=2,
     logger=Logger(),
