@@ -31,7 +31,7 @@ class RankGradients:
     def set_aside(self) -> None:
         """Move the gradients out of `.grad`, until `put_back`."""
         self.has_begun = True
-        self.remember()
+        self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
         self._is_set_aside = True
         for parameter in self._parameters:
             parameter.grad = None
@@ -54,11 +54,6 @@ class RankGradients:
         self._versions = None
         self.set_aside()
         return versions != {index: left._version for index, left in self._sums.items() if left is shown.get(index)}
-
-    def remember(self) -> None:
-        """Hold on to the present gradients, and leave them in `.grad`."""
-        self._is_set_aside = False
-        self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
 
     def put_back(self, but_for: Collection[int] = ()) -> None:
         """Add the held gradients to `.grad`, except for the parameters whose indices are in `but_for`."""

@@ -91,17 +91,15 @@ class Repetitions:
 class RetainedGradients:
     """The gradients of this worker's batches, kept so that other scales need no further computation."""
 
-    def __init__(self, sums: Sums) -> None:
-        self._sums = sums
+    def __init__(self) -> None:
         self._batches = list[tuple[float, list[torch.Tensor | None]]]()
 
-    def add(self, weight: float) -> None:
+    def add(self, sums: Sums, weight: float) -> None:
         """Hold on to the present gradients, which enter the sums with this weight."""
-        self._batches.append((weight, [parameter.grad for parameter in self._sums.parameters]))
+        self._batches.append((weight, [parameter.grad for parameter in sums.parameters]))
 
-    def sum_again(self, num_batches: int) -> None:
+    def sum_again(self, sums: Sums, num_batches: int) -> None:
         """Begin the sums of a step with so many batches anew, and add the kept gradients."""
-        sums = self._sums
         sums.begin(num_batches)
         for number, (weight, gradients) in enumerate(self._batches, 1):
             sums.prepare_batch()

@@ -82,7 +82,8 @@ class Step(SharedBatches):
         self.has_finite_gradients = True
         self._has_handed_out = False
         self._rank_gradients = RankGradients(())
-        self._retained: RetainedGradients | None = None
+        self._retained = RetainedGradients()
+        self._retains_batches = False
         self._round_hooks: RoundHooks | None = None
         self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
         self._proved_batch = 0
@@ -251,7 +252,8 @@ class Step(SharedBatches):
         loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
         self._sparse = SparseGradients(sums.parameters)
         self._rank_gradients = RankGradients(sums.parameters)
-        self._retained = RetainedGradients(sums) if self._may_retain(sums) else None
+        self._retained = RetainedGradients()
+        self._retains_batches = self._may_retain(sums)
         return sums
 
     def _may_retain(self, sums: Sums) -> bool:
@@ -297,7 +299,8 @@ class Step(SharedBatches):
             loop.assignment.redistribute({})
         loop.ranks.is_pass_void = False
         self._rank_gradients = RankGradients(sums.parameters)
-        self._retained = None
+        self._retained = RetainedGradients()
+        self._retains_batches = False
         loop.ranks.repetitions.ask_for_proof()
         if loop.collectives.has_guessed:
             loop.script.undo_pass(loop.collectives.row_size)
@@ -379,22 +382,10 @@ class Step(SharedBatches):
             of_rank.set_aside()
             return
         weight = self._weight_of_gradients()
-        if ranks.are_real:
-            of_rank.remember()
-            of_rank.weight = weight
-        else:
-            self._rank_gradients = RankGradients(sums.parameters)
-        if self._retained:
-            self._retained.add(weight)
-        sums.accumulate(weight, is_last=is_last, may_overwrite=not (ranks.are_real or self._retained))
-
-    def _accumulate_again(self, sums: Sums) -> None:
-        """Sum this rank's kept gradients again with other scales, without running the script's batches again."""
-        of_rank = self._rank_gradients
-        sums.begin(len(self.batches))
-        of_rank.put_back()
-        of_rank.remember()
-        sums.accumulate(of_rank.weight, is_last=True, may_overwrite=False)
+        self._rank_gradients = RankGradients(sums.parameters)
+        if is_retained := ranks.are_real or self._retains_batches:
+            self._retained.add(sums, weight)
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not is_retained)
 
     def _weight_of_gradients(self) -> float:
         """Return the weight with which the present gradients enter the sums.
@@ -555,7 +546,8 @@ class Step(SharedBatches):
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
         self._rank_gradients = RankGradients(sums.parameters)  # frees their memory
-        self._retained = None
+        self._retained = RetainedGradients()
+        self._retains_batches = False
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self.batches))
         is_audited = loop.rechecks.audits_sums(rechecks)
@@ -685,10 +677,9 @@ class Step(SharedBatches):
         if loop.workers.agree():
             if not is_stale:
                 sums.rescale(largest)
-            if loop.ranks.are_real and not is_stale:
-                self._accumulate_again(sums)
-            elif self._retained and loop.ranks.repetitions.are_avoided and not is_stale:
-                self._retained.sum_again(len(self.batches))
+            are_retained = loop.ranks.are_real or (self._retains_batches and loop.ranks.repetitions.are_avoided)
+            if are_retained and not is_stale:
+                self._retained.sum_again(sums, len(self.batches))
             elif not loop.gradients.sum_again():
                 if loop.ranks.sharded.are_complete or (loop.ranks.repetitions.are_avoided and not is_stale):
                     loop.hints.tell_any_script("rescaled", RESCALED.format(step=self.number))
