@@ -32,7 +32,8 @@ BARRIERS = 10  # the one in which a framework's barrier waits wherever the scrip
 STAND_INS = 11  # the one in which a job ends rather than train by a collective that lacks a rank
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
 OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
-NEWEST = OWN_LOADERS
+BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
+NEWEST = BATCH_HOOKS
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "

@@ -8,7 +8,15 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from elaswave.script.legacy.corrections import BARRIERS, OWN_LOADERS, PROCESS_GROUP, SET_EPOCH, STAND_INS, VALIDATIONS
+from elaswave.script.legacy.corrections import (
+    BARRIERS,
+    BATCH_HOOKS,
+    OWN_LOADERS,
+    PROCESS_GROUP,
+    SET_EPOCH,
+    STAND_INS,
+    VALIDATIONS,
+)
 
 
 class Trait(Enum):
@@ -28,6 +36,7 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("Lightning's on_train_batch_start and on_train_batch_end", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("data that the script divides by rank, whose order this run keeps", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("a Trainer's own get_batch_samples and save_model, and its loader's length", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("a Trainer's tokens seen, sync_gradients and on_substep_end within a step", OWN_LOADERS, Trait.FRAMEWORK),
