@@ -44,10 +44,6 @@ class UnloadableState(ConfigError, RuntimeError):
     """A model can't load its state. It is a RuntimeError, as torch's is, and lets an unedited script fall back."""
 
 
-class AlwaysStorable:
-    """A base for a kept object that leaves out of its state what can't be sent, so that it needs no trial."""
-
-
 class KeptValues:
     """Gives a dict of the script's own values a `state_dict`, which is loaded in place."""
 
@@ -225,6 +221,10 @@ class Kept:
                 complaint = textwrap.shorten(str(error), COMPLAINT_MAX)
                 raise UnloadableState("model", type(kept_object).__name__, UNLOADABLE.format(complaint)) from error
 
+    def vouch_for(self, kept_object: Any) -> None:
+        """Let `check_storable` leave out an object."""
+        self._checked_values[id(kept_object)] = kept_object
+
     def check_storable(self) -> None:
         """Check that all states can be sent to new workers; of dicts, only values that are new."""
         for kept_object in self.objects:
@@ -233,7 +233,7 @@ class Kept:
                     if self._checked_values.get((id(kept_object), key), self) is not value:
                         states.storable({key: value}, "values")
                         self._checked_values[id(kept_object), key] = value
-            elif id(kept_object) not in self._checked_values and not isinstance(kept_object, AlwaysStorable):
+            elif id(kept_object) not in self._checked_values:
                 states.storable(self.state_of(kept_object), f"{type(kept_object).__name__}.state_dict()")
                 self._checked_values[id(kept_object)] = kept_object
 

@@ -31,7 +31,9 @@ from elaswave.script.loop.trackers import Trackers
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.shortcuts import give_zero_gradients
 from elaswave.script.variables.objects import class_of_script
+from elaswave.script.variables.undo import is_plain
 from elaswave.state.checkpoint import folders
+from elaswave.state.numerics.digests import digest_of_all, flat
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -104,6 +106,10 @@ class Runtime:
         loop.inspector.follow_framework(structure)
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches
+
+    def vouch_for(self, kept_object: Any) -> None:
+        """Say that a kept object's state can always be sent, so that the job doesn't take it for a trial."""
+        self._loop.kept.vouch_for(kept_object)
 
     def follow_monitors(self, is_monitored: Callable[[str | None], bool]) -> None:
         """Tell the job which logged metrics the framework acts on, as in early stopping: those must not lack a rank.
@@ -389,6 +395,12 @@ class Runtime:
         else:
             part = StepPart.FORWARD if self._loop.status.is_computing else StepPart.SNAPSHOT
             self._member.liveness.note_point(self.job.step, part)
+
+
+def digest_of_local(tensors: Sequence[Any]) -> int:
+    """Return a digest of this worker's parts of these tensors, as far as they are dense. This waits for the device."""
+    parts = (tensor.detach().to_local() if is_sharded(tensor) else tensor for tensor in tensors)
+    return digest_of_all({str(index): flat(part) for index, part in enumerate(filter(is_plain, parts))})
 
 
 def longest_wait_s(job: Job | None) -> float:

@@ -14,11 +14,9 @@ from elaswave.base import lightning_names
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.launched import world
+from elaswave.integrations.interface.runtime import digest_of_local
 from elaswave.integrations.lightning.package import ProgressBar
 from elaswave.integrations.trainer.attributes import replaced
-from elaswave.script.kept import is_sharded
-from elaswave.script.variables.undo import is_plain
-from elaswave.state.numerics.digests import digest_of_all, flat
 
 BATCH_START = "on_train_batch_start"
 BATCH_END = "on_train_batch_end"
@@ -67,14 +65,10 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
 
     A write through `.data` shows only if this `compares_values`, which waits for the device.
     """
-    given: list[Any] = [*chain(module.parameters(), module.buffers())]  # FSDP swaps them in a forward pass
+    given = [*chain(module.parameters(), module.buffers())]  # FSDP swaps them in a forward pass
 
     def marks() -> tuple[Any, ...]:
-        tensors = [
-            *filter(is_plain, (tensor.detach().to_local() if is_sharded(tensor) else tensor for tensor in given))
-        ]
-        digest = compares_values and digest_of_all({str(index): flat(one) for index, one in enumerate(tensors)})
-        return digest, *map(_write_mark, chain(given, module.buffers()))
+        return compares_values and digest_of_local(given), *map(_write_mark, chain(given, module.buffers()))
 
     before = marks()
     yield
@@ -91,17 +85,17 @@ def watching_gradient_reads(trainer: Any) -> Iterator[None]:
     """Tell the user if one of the script's hooks around the backward pass reads a gradient in this context."""
     with ExitStack() as stack:
         for owner, name in hooks_of_script(trainer, *AROUND_BACKWARD):
-            watch = _GradientWatch(f"{type(owner).__name__}.{name}")
+            watch = GradientWatch(READS_GRADIENTS.format(f"{type(owner).__name__}.{name}"))
             stack.enter_context(replaced(owner, **{name: partial(watch.call, getattr(owner, name))}))
         yield
 
 
-class _GradientWatch(TorchFunctionMode):
-    """Tells the user when the hook with this name reads a parameter's `.grad`."""
+class GradientWatch(TorchFunctionMode):
+    """A context that warns the user if a parameter's `.grad` is read in it."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, warning: str) -> None:
         super().__init__()
-        self._warning = READS_GRADIENTS.format(name)
+        self._warning = warning
 
     def call(self, hook: Callable[..., Any], *args: Any, **more: Any) -> Any:
         with self:

@@ -14,7 +14,6 @@ from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import hooks_of_script
 from elaswave.job import Job
-from elaswave.script.kept import AlwaysStorable
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
 
@@ -29,7 +28,7 @@ COUNTED_STEPS = (
 )
 
 
-class Progress(AlwaysStorable):
+class Progress:
     """The position of a Trainer as an object with a state: its counters, and what checkpoints have of other objects.
 
     Attributes:

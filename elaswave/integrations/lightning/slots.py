@@ -23,6 +23,7 @@ from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
     BATCH_END,
     BATCH_START,
+    GradientWatch,
     hooks_of_script,
     watching_batch,
     watching_gradient_reads,
@@ -34,6 +35,7 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step
 
+LACKS_GRADIENTS = "a hook reads .grad between two accumulated batches, where a sharded model has none"
 STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
 
 
@@ -219,6 +221,8 @@ class Slots:
         if self._has_batch_hooks:
             self._log.show_batch()
             self._watch_module()
+            if self._trainer.strategy.is_sharded:
+                self._phase.enter_context(GradientWatch(LACKS_GRADIENTS))
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:

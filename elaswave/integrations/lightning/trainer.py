@@ -379,6 +379,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
+        self.runtime.vouch_for(progress)
         step_log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
         self.runtime.follow_monitors(steering_metrics(trainer))
         self.lightning_module.log = in_place_of(self.lightning_module, "log", step_log.log)
