@@ -29,6 +29,7 @@ class Repetitions:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._proving_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
+        self.last_paths_of_hooks = set[str]()  # that only hooks have changed, in the last step that recorded them
         self.owes_proof = False  # it was deferred, so even a lone survivor makes it
         self._have_iterators_moved: Callable[[], bool] = bool
 

@@ -57,6 +57,8 @@ class RoundHooks:
         self._size = loop.assignment.ranks_in_round
         self._last_round = math.ceil(len(step.batches) / self._size) - 1
         self._timeline = Timeline()
+        # A single round has no late batches. Rare snapshots are enough to tell the hooks' changes from the batches'.
+        self._is_recorded = self._last_round > 0 or step.number.bit_count() == 1
         self._gradients = dict[torch.Tensor, torch.Tensor]()  # of this worker's batches so far, by parameter
 
     @property
@@ -118,7 +120,9 @@ class RoundHooks:
                 loop.buffers.adopt_changes()
             timeline.add_round(before)
             self._is_round_open = not self._opens_rounds
-        loop.ranks.batch_changes.paths_of_hooks = timeline.paths
+        if self._is_recorded:
+            loop.ranks.repetitions.last_paths_of_hooks = timeline.paths
+        loop.ranks.batch_changes.paths_of_hooks = loop.ranks.repetitions.last_paths_of_hooks
         if timeline.round == self._last_round and not self._opens_rounds:
             self._gradients.clear()
 
@@ -153,7 +157,7 @@ class RoundHooks:
         generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
         with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
-            before = loop.script.snapshot_before_hooks() if self._last_round else None
+            before = loop.script.snapshot_before_hooks() if self._is_recorded else None
             yield
             timeline.amend_round(before)
         loop.buffers.adopt_changes()
