@@ -5,6 +5,8 @@ from toolkits.toolkit import STEPS, WORKERS, Toolkit
 FOR_TORCHRUN = {"PET_RDZV_BACKEND": "elaswave", "PET_MAX_RESTARTS": "100"}
 # With --multi_gpu, Accelerate starts torchrun, also where there is no GPU.
 ACCELERATE = f"accelerate launch --multi_gpu --num_processes={WORKERS} --rdzv_backend=elaswave --max_restarts=100"
+TORCHRUN = f"torchrun --nproc-per-node={WORKERS} --rdzv-backend=elaswave --max-restarts=100"
+FOR_LIGHTNING = ("accelerate>=1.16,<1.17",)  # its adapter needs that, though these toolkits don't
 
 TOOLKITS = (
     Toolkit(
@@ -59,5 +61,23 @@ TOOLKITS = (
             model.arch.conv_layers=1 ckpts.logger=null ckpts.log_samples=false ckpts.last_per_updates=4
             ckpts.save_dir=out""",
         result="out/model_last.pt",
+    ),
+    Toolkit(
+        name="GLiNER",
+        package="gliner",
+        release="0.2.29",
+        from_pip=("gliner[training]",),
+        inputs="passages",
+        command=f"{TORCHRUN} {{recipes}}/train_gliner.py",
+        result=f"out/checkpoint-{STEPS}/pytorch_model.bin",
+    ),
+    Toolkit(
+        name="NeuralForecast",
+        package="neuralforecast",
+        release="3.3.0",
+        from_pip=FOR_LIGHTNING,
+        inputs="series",
+        command=f"{TORCHRUN} {{recipes}}/train_neuralforecast.py",
+        result="out/last.ckpt",
     ),
 )

@@ -63,5 +63,25 @@ def speech() -> None:
     (folder / "vocab.txt").write_text("".join(f"{letter}\n" for letter in " " + string.ascii_lowercase))
 
 
+def passages() -> None:
+    """An encoder that reads letters, and queries with passages that fit or don't."""
+    from transformers import BertConfig, BertModel, BertTokenizer
+
+    tokens = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *string.ascii_lowercase]
+    BertTokenizer(vocab={token: i for i, token in enumerate(tokens)}).save_pretrained("model")
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2}
+    BertModel(BertConfig(vocab_size=len(tokens), num_hidden_layers=1, **sizes)).save_pretrained("model")
+    texts = (map(" ".join, row) for row in RANDOM.choice([*string.ascii_lowercase], (64, 5, 6)))
+    rows = ({"query": query, "pos": [fitting], "neg": others} for query, fitting, *others in texts)
+    Path("data.jsonl").write_text("\n".join(map(json.dumps, rows)))
+
+
+def series() -> None:
+    """Random walks, a row for each value."""
+    walks = RANDOM.normal(size=(16, 60)).cumsum(axis=1)
+    rows = (f"{name},{time},{value}\n" for (name, time), value in np.ndenumerate(walks))
+    Path("data.csv").write_text("unique_id,ds,y\n" + "".join(rows))
+
+
 if __name__ == "__main__":
-    {"text": text, "episodes": episodes, "speech": speech}[sys.argv[1]]()
+    globals()[sys.argv[1]]()

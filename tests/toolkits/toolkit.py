@@ -70,8 +70,9 @@ class Toolkit:
         self.train(environment, shutil.copytree(inputs, killed), ELASWAVE_FAULTS=str(faults))
         _was_replaced(killed / "runs/latest")
         same_digests(killed / "runs/latest", undisturbed / "runs/latest")
+        weights = [self._weights(environment, run) for run in (killed, undisturbed)]
         try:
-            torch.testing.assert_close(self._weights(killed), self._weights(undisturbed), rtol=0, atol=0)
+            torch.testing.assert_close(*weights, rtol=0, atol=0)
         except AssertionError as difference:
             raise JobFailure(f"other saved weights than without the kill: {difference}; see {killed}") from None
 
@@ -86,13 +87,17 @@ class Toolkit:
         if status or "Traceback" in output:
             raise JobFailure(f"{f'status {status}' if status else 'a traceback'}; see {folder / 'output.log'}")
 
-    def _weights(self, folder: Path) -> dict:
+    def _weights(self, environment: Path, folder: Path) -> dict:
         paths = [*folder.glob(self.result)]
         if len(paths) != 1:
             raise JobFailure(f"{len(paths)} files are {self.result}; see {folder}")
         if paths[0].suffix == ".safetensors":
             return load_file(paths[0])
-        return {name: part for name, part in torch.load(paths[0]).items() if "model" in name}
+        copy = folder / "weights"
+        copy.mkdir(exist_ok=True)
+        # Only the toolkit's environment has the classes that its files name.
+        self._succeed(environment, copy, ["python", str(HERE / "weights.py"), str(paths[0]), "weights.pt"])
+        return torch.load(copy / "weights.pt")
 
 
 def _was_replaced(run: Path) -> None:
