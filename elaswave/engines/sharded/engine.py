@@ -24,6 +24,7 @@ from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import startup
 from elaswave.engines.sharded.ahead import RunAhead
+from elaswave.engines.sharded.assignment import RoundAssignment
 from elaswave.engines.sharded.block_buffers import BlockBuffers
 from elaswave.engines.sharded.checkpoints import ShardSaver
 from elaswave.engines.sharded.collectives import Collectives
@@ -33,12 +34,13 @@ from elaswave.engines.sharded.endings import Endings
 from elaswave.engines.sharded.first_round import FirstRound
 from elaswave.engines.sharded.fsdp.default_group import leave_group
 from elaswave.engines.sharded.fsdp.units import units_of
+from elaswave.engines.sharded.gradients import ShardedGradients
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.guards import UnkeptTensors, check_same_block
 from elaswave.engines.sharded.headroom import Fit, Headroom
 from elaswave.engines.sharded.installing import Installer
 from elaswave.engines.sharded.interruption import Interruption
-from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
+from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.loading import preserving_states
 from elaswave.engines.sharded.mapped_loading import read_shards_only
 from elaswave.engines.sharded.mixed_gradients import MixedGradients
@@ -60,8 +62,9 @@ from elaswave.links.group import Group, GroupSpec
 from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.kind import Driver
+from elaswave.script.loop.reduction import SideReport
 from elaswave.script.loop.state import adopt_position, script_state_of
-from elaswave.script.loop.step import SideReport, Step
+from elaswave.script.loop.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests

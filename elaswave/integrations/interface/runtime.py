@@ -20,7 +20,6 @@ from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
 from elaswave.script.loop.checkpoints import marks_for_shapes
-from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.once import Once
@@ -174,10 +173,6 @@ class Runtime:
         return self._loop.status.open_batch or 0
 
     # -- steps -------------------------------------------------------------------------------------------------
-
-    def batches_of(self, step: Step) -> Iterator[Any]:
-        """Iterate over this worker's batches as `iter(step)` does; a worker without any gets one without effect."""
-        return batches_of(self._loop, step)
 
     def pause_between_rounds(self, step: Step, **options: bool) -> None:
         """Let a step yield a pause wherever each rank would be between two of its batches; see `is_pause`.

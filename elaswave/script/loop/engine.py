@@ -20,7 +20,8 @@ from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.step import SideReport, Step
+from elaswave.script.loop.reduction import SideReport
+from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
 
 Result = TypeVar("Result")

@@ -1,42 +1,29 @@
-"""One step of a training loop: its batches are handed out to the script, and the results of all workers are reduced."""
+"""One step of a training loop: its batches are handed out to the script, until `reduction` has them all."""
 
 import copy
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.device import CPU, finish_reads
-from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.exit_report import this_worker
-from elaswave.links.reports import Reports, concatenation, maxima, sparse_rows
-from elaswave.run.event_fields import Error
+from elaswave.links.reports import concatenation
 from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
-from elaswave.script.loop.batch_collectives import Place, have_all_results
-from elaswave.script.loop.buffers import FirstBatch
+from elaswave.script.loop.batch_collectives import Place
 from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
-from elaswave.script.loop.repetitions import RESCALED, RETAINED_MAX, RetainedGradients
+from elaswave.script.loop.reduction import Reduction
+from elaswave.script.loop.repetitions import RETAINED_MAX, RetainedGradients
 from elaswave.script.loop.round_hooks import RoundHooks
-from elaswave.script.loop.shared_batches import (
-    BatchTotals,
-    NoCommunication,
-    SharedBatches,
-    has_process_group,
-    pending_logs,
-)
+from elaswave.script.loop.shared_batches import NoCommunication, SharedBatches, has_process_group
 from elaswave.script.loop.sparse import SparseGradients
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
-from elaswave.state import states
-from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
@@ -44,16 +31,7 @@ from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
-Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
 Watcher = AbstractContextManager[Any] | None  # sees the operations of a batch
-
-
-class SideReport(NamedTuple):
-    """Something that travels with the reports of a pass, and has nothing to do with its gradients."""
-
-    make: Callable[[], Any]
-    learn: Callable[[list[Any]], None]
 
 
 class Step(SharedBatches):
@@ -279,7 +257,7 @@ class Step(SharedBatches):
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
                     self._begin_anew(sums)
-                elif self._finish_batches(sums):
+                elif Reduction(self._loop, self).run(sums):
                     return
             except PeerLost:
                 if not self._loop.engine.recover_in_step():
@@ -531,220 +509,3 @@ class Step(SharedBatches):
         """
         workers = self._loop.workers
         return workers.carrier.present(workers.group, sums.device) if len(workers.ids) > 1 else None
-
-    # -- reducing ----------------------------------------------------------------------------------------------
-
-    def _finish_batches(self, sums: Sums) -> bool:
-        """Exchange and reduce the results of all workers, and set the gradients and buffers of the step.
-
-        Returns False if batches are still to be computed, here or elsewhere.
-        """
-        loop = self._loop
-        reports, summaries = self._exchange_reports(sums)
-        largest = summaries["largest"]
-        rechecks = summaries["rechecks"]
-        if self._must_recompute(sums, reports, rechecks, largest):
-            return False
-        self._rank_gradients = RankGradients(sums.parameters)  # frees their memory
-        self._retained = RetainedGradients()
-        self._retains_batches = False
-        of_batches: BatchTotals = summaries["batches"]
-        of_batches.check(len(self.batches))
-        is_audited = loop.rechecks.audits_sums(rechecks)
-        divisor = (of_batches.weight or 1.0) / self._summed_rounds
-        sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
-        if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
-            return False
-        used_rows = self._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
-        statistics, of_first_batch = self._reduce_buffers(reports)
-        collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
-        self._once_samples = loop.once.exchange([report["once"] for report in reports])
-        loop.reports.record_ballot(self, [] if loop.assignment.piece else sorted(loop.assignment.done))
-        if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
-            return False
-
-        loop.ranks.commit_reduction(self.number)
-        sums.set_gradients(summaries["touched"], largest)
-        self._sparse.make_sparse(used_rows)
-        self.has_finite_gradients = math.inf not in largest
-        sums.rescale(largest)
-        loop.buffers.commit(statistics, len(self.batches) * loop.assignment.pieces, of_first_batch)
-        loop.rechecks.note_agreed(rechecks)
-        self._adopt_totals(of_batches)
-        self.collected = collected
-        return True
-
-    def _exchange_reports(self, sums: Sums) -> Reports:
-        """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
-        loop = self._loop
-        overlaps = loop.engine.computes_alone
-        overlapped_divisor = sums.overlap_remaining(self._collectives(sums)) if overlaps else None
-        capture = loop.ranks.capture_for_reduction()
-        pending_reads = [
-            *(capture.pending_reads() if capture else ()),
-            *pending_logs(loop.assignment.done),
-            *sums.pending_reads(),
-            *loop.buffers.pending_reads(),
-            *loop.gradients.pending_reads(),
-            *loop.comparison.pending_reads(),
-            *loop.rechecks.pending_reads(),
-            *loop.engine.pending_reads(),
-        ]
-        finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
-        loop.engine.confirm_results()
-        side_reports = _side_reports(loop)
-        own_report = {
-            "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
-            "sparse": self._sparse.report(),
-            "statistics_moved": loop.buffers.has_moved,
-            "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
-            "state": loop.comparison.report(),
-            "failed_proof": self._proved_batch if loop.gradients.has_failed_proof else None,
-            "is_noisy": loop.gradients.is_noisy,
-            "collects": bool(self._own_collected),
-            "once": loop.once.report(),
-            "collectives": loop.collectives.report(),
-            "variables": capture and loop.ranks.offer_in_reduction(capture),
-            "side": [side_report.make() for side_report in side_reports],
-        }
-        loop.member.reach(StepPart.REDUCE)
-        activity = f"has computed its batches of step {self.number} (pass {self.passes})"
-        reports, summaries = loop.workers.exchange(
-            activity,
-            own_report,
-            batches=self._batch_totals(len(self.batches)),
-            largest=maxima(sums.largest),
-            touched=maxima(sums.touched, bool),
-            rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
-        )
-        if capture is not None:
-            loop.ranks.snapshots.receive([report["variables"] for report in reports])
-        if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
-            is_known = any(report["is_noisy"] for report in reports)
-            if loop.member.device != CPU and (
-                is_known or any(report["failed_proof"] is not None for report in reports)
-            ):
-                self._tolerate_noise(is_news=not is_known)
-            loop.gradients.check_proof()  # only now, as an exchange that has failed leaves worthless gradients
-        for index, side_report in enumerate(side_reports):
-            side_report.learn([report["side"][index] for report in reports])
-        return Reports(reports, summaries)
-
-    def _tolerate_noise(self, *, is_news: bool) -> None:
-        """Go on although a batch doesn't repeat its gradients, and report that if it `is_news`.
-
-        On a device, kernels that add atomically are common, and torch's strict mode doesn't see those of other
-        libraries.
-        """
-        loop = self._loop
-        if is_news and loop.workers.is_first:
-            loop.member.recorder.emit(Error, message=loop.gradients.describe_noise(self.number))
-        if is_news:
-            loop.gradients.is_proven = False  # the next proof is recorded, and tells noise from carried state
-        loop.rechecks.note_noise()
-        loop.gradients.tolerate_noise()
-
-    def _must_recompute(
-        self, sums: Sums, reports: Sequence[Report], rechecks: Sequence[Report], largest: Sequence[float]
-    ) -> bool:
-        """Return whether the pass must start over, after mending the cause.
-
-        It must if results or buffers differed, a collective's guess was wrong, scales did not fit, or the script
-        changed gradients unseen.
-        """
-        loop = self._loop
-        states_of_workers = [report["state"] for report in reports]
-        if self._is_overruled(sums, loop.rechecks.review_weights(states_of_workers)):
-            return True
-        if not loop.comparison.check(states_of_workers):
-            loop.comparison.equalize_buffers()
-            if not (loop.ranks.are_own and loop.ranks.obstacle):  # such a loop can't repeat its batches
-                self._begin_anew(sums)
-            return True
-        if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
-            return True
-        of_collectives = [report["collectives"] for report in reports]
-        if (knowledge := loop.collectives.review(of_collectives)) is not None:
-            if loop.workers.agree():
-                self._begin_anew(sums, knowledge)
-            return True
-        ruling = loop.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
-        if self._is_overruled(sums, ruling):
-            return True
-        is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
-        if not (is_stale or sums.needs_rescaling(largest)):
-            return False
-        if loop.workers.agree():
-            if not is_stale:
-                sums.rescale(largest)
-            are_retained = loop.ranks.are_real or (self._retains_batches and loop.ranks.repetitions.are_avoided)
-            if are_retained and not is_stale:
-                self._retained.sum_again(sums, len(self.batches))
-            elif not loop.gradients.sum_again():
-                if loop.ranks.sharded.are_complete or (loop.ranks.repetitions.are_avoided and not is_stale):
-                    loop.hints.tell_any_script("rescaled", RESCALED.format(step=self.number))
-                self._begin_anew(sums)
-        return True
-
-    def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
-        """Enforce a ruling of the checks for wrong results and begin the pass anew; return False if there is none.
-
-        If a member fails before all know the ruling, the others come to it again, or to another one.
-        """
-        if ruling is None:
-            return False
-        loop = self._loop
-        if loop.workers.agree():
-            loop.rechecks.referee.enforce(loop.workers, ruling)
-            loop.gradients.forget_proof()
-            self._begin_anew(sums)
-        return True
-
-    def _reduce_gradients(
-        self, sums: Sums, reports: Sequence[Report], total_weight: float, *, is_audited: bool
-    ) -> SumDigests | None:
-        """Reduce the gradient sums of all workers, and return their digests if they are checked in this step."""
-        if len({report["overlapped_divisor"] for report in reports}) > 1:
-            sums.discard_overlapped()  # workers have divided by different weights
-        workers = self._loop.workers
-        group = workers.group
-        reduce = sums.reduce_audited if is_audited else sums.reduce
-        if sums.is_reduced:
-            return reduce(group, total_weight)
-        return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
-
-    def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, FirstBatch]:
-        """Return the sum of all workers' statistics, and the other buffers after the step's first batch. Collective.
-
-        The sum is None if no statistics have moved.
-        """
-        buffers = self._loop.buffers
-        group = self._loop.workers.group
-        statistics = None
-        if any(report["statistics_moved"] for report in reports):
-            statistics = buffers.own_sums()
-            group.all_reduce(statistics)
-        source = next((member for member, report in enumerate(reports) if report["of_first_batch"]), None)
-        if source is None:
-            return statistics, buffers.of_first_batch
-        sent = states.broadcast(group, [*buffers.of_first_batch], source, self._loop.member.device)
-        return statistics, FirstBatch(*sent)
-
-
-def _side_reports(loop: "Loop") -> list[SideReport]:
-    """Return the reports that other parts of the loop add to the exchange at the end of a pass."""
-    side_reports = [
-        SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
-        SideReport(loop.saver.report, lambda reports: loop.saver.learn(reports, informs_user=loop.workers.is_first)),
-        *loop.engine.side_reports(),
-    ]
-    if this_worker.is_unedited:
-        side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
-    if loop.ranks.takeover.is_on:
-        side_reports.append(SideReport(loop.ranks.batch_changes.report, loop.ranks.batch_changes.learn))
-        side_reports.append(SideReport(loop.ranks.repetitions.report, loop.ranks.repetitions.learn))
-    if loop.ranks.size > 1:
-        side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
-    if stream := loop.batches.stream:
-        side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
-    return side_reports

@@ -1,0 +1,99 @@
+"""Assigns the batches of a pass to workers that share a model, and so compute in rounds."""
+
+import math
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from elaswave.engines.sharded.grid import Grid
+from elaswave.script.loop.assignment import BatchAssignment
+
+
+class RoundAssignment(BatchAssignment):
+    """The assignment of batches in rounds, so that all workers compute equally many.
+
+    A worker that has no batch in the last round repeats one, which counts as nothing.
+
+    A model-parallel group gets consecutive batches, whichever group it is: its experts see their tokens together. Of
+    the tensor-parallel workers that compute the same piece of a batch, the first reports it.
+
+    Attributes:
+        adds_gradients: the gradients of the present batch count.
+        is_recheck: this round is a recheck, so no worker's gradients count.
+        is_padding: the pass has no batch for this worker, but its experts must serve the others of its group.
+    """
+
+    adds_gradients = True
+    is_recheck = False
+    is_padding = False
+    _is_idle = False
+    _num_rounds_done = 0
+
+    def begin_anew(self) -> None:
+        super().begin_anew()
+        self._num_rounds_done = 0
+
+    def adopt(self, grid: Grid) -> None:
+        self.partners = grid.partners
+        self.pieces = grid.context
+        self.batches_at_once = grid.batches
+
+    @property
+    def _sharers(self) -> int:
+        """The number of workers that get the same batch."""
+        return self.partners // self.batches_at_once
+
+    @property
+    def _round_size(self) -> int:
+        return len(self._workers.ids) // self._sharers
+
+    @property
+    def num_rounds(self) -> int:
+        return math.ceil((len(self.all_batches) + self.num_fillers) / self._round_size)
+
+    def own_batches(self) -> Iterator[bool]:
+        """Make this worker's batch of each remaining round the `current` one, and yield whether that round is the last.
+
+        A worker without a batch in a round repeats one that doesn't count, as the others need its shards.
+        """
+        size = len(self.all_batches)
+        offset = self.turn % self.batches_at_once
+        firsts_of_group = range(self.turn - offset, size + self.num_fillers, self._round_size)
+        reports = self._own_index() % (self._sharers // self.pieces) == 0
+        rounds = self.num_rounds
+        self.is_recheck = False
+        for number in range(self._num_rounds_done, rounds):
+            self._is_idle = number >= len(firsts_of_group)
+            first = max(firsts_of_group, default=0) if self._is_idle else firsts_of_group[number]
+            self.is_padding = first + offset >= size + self.num_fillers
+            self.current = first if self.is_padding else first + offset
+            self.adds_gradients = not self._is_idle and first < size
+            self.counts = self.adds_gradients and reports and not self.is_padding
+            yield number + 1 == rounds
+            self._num_rounds_done += 1
+
+    @property
+    def is_own(self) -> bool:
+        return not (self._is_idle or self.is_recheck or self.is_padding)
+
+    def repeat(self, number: int) -> None:
+        super().repeat(number)
+        self.adds_gradients = False
+        self.is_recheck = True
+        self.is_padding = False
+
+    def _own_index(self) -> int:
+        return self._workers.ids.index(self._workers.own_id)
+
+    @property
+    def turn(self) -> int:
+        return self._own_index() // self._sharers
+
+    @property
+    def piece(self) -> int:
+        return self._own_index() % self._sharers * self.pieces // self._sharers
+
+    def even_share(self, batches: int) -> range:
+        return range(self.turn, batches, self._round_size)
+
+    def redistribute(self, reports: Mapping[str, Any]) -> None:
+        self.begin_anew()  # their gradients are gone with the rows of the lost worker
