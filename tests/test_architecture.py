@@ -15,7 +15,8 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "elaswave"
 MODULES = sorted(PACKAGE.rglob("*.py"))
 FRONT_DOORS = [
-    PACKAGE / name for name in ("", "config", "launch/seal", "integrations/accelerate", "integrations/lightning")
+    PACKAGE / name
+    for name in ("", "config", "launch/write_sandbox", "integrations/accelerate", "integrations/lightning")
 ]
 """Packages whose `__init__` names what others may use; all but the first import it, for nobody needs half of them."""
 LONG_FILE_LINES = 500

@@ -30,7 +30,7 @@ def train() -> None:
         optimizer = torch.optim.SGD(model.to(job.device).parameters(), lr=0.01)
         job.keep(model, optimizer)
         for step in job.steps(loader, batches_per_step=workers, steps=STEPS_MAX):
-            is_proved = job.member.carrier.is_on and not job.member.carrier.is_on_probation
+            is_proved = job.member.collective_backend.is_on and not job.member.collective_backend.is_on_probation
             for (batch,) in step:
                 if is_proved and job.rank == workers - 1 and not is_replacement:
                     time.sleep(HEAD_START_S)

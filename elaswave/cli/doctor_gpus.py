@@ -14,7 +14,7 @@ from elaswave.base.log import log
 from elaswave.cli.trial_runs import Trial, TrialRun
 from elaswave.cli.trial_table import describe_failure
 from elaswave.config import Collectives
-from elaswave.core.carrier import FALLS_BACK, PROVED_STEPS
+from elaswave.core.collective_backend import FALLS_BACK, PROVED_STEPS
 from elaswave.run.monitor.history import History
 
 DRILL = ("-m", "elaswave.cli.doctor_drill")

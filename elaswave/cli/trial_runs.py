@@ -21,7 +21,7 @@ from elaswave.cli.trial_training import Training, training_of
 from elaswave.config.given import SETTINGS_VARIABLE
 from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.scenario import FAULTS
-from elaswave.launch import bootstrap, seal
+from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
 from elaswave.launch.agent.worker_process import USES_FORK_SERVER, without_own_settings
@@ -108,7 +108,7 @@ class Trial:
         The folder itself is really written. The sandbox begins with the files of `earlier_sandboxes`.
         """
         folder.mkdir()
-        with seal.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox:
+        with write_sandbox.for_whole_job([f"{folder}/", _datasets_cache()]) as sandbox:
             for earlier in self.earlier_sandboxes:
                 trial_files.copy_files(earlier, sandbox)
             yield sandbox | {"MLFLOW_TRACKING_URI": f"sqlite:///{folder}/mlflow.db"}

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import log
 from elaswave.config import Config
-from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoint_writer import STILL_WRITING, CheckpointWriter
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.identity import versions
 from elaswave.errors import ConfigError, WorkersDiffer
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.command import Command, short_path, tell_user
 from elaswave.launch.stop_deadline import StopEstimate
 from elaswave.links.group import Group
@@ -71,7 +71,7 @@ class Checkpoints(CheckpointWriter):
         self.run = run_folder.name if run_folder else f"{utc_stamp(now_s)}-{now_s:.6f}"
         self._job_folder = checked_folder(config, run_folder)
         if self._config.folder and self._job_folder is not None and not folders.is_remote(self._job_folder):
-            seal.file_history.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
+            write_sandbox.file_history.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
         self._training = 0
         self._keeps_older = False
         self.keeps_only_last = False

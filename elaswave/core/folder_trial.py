@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ConfigError
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import folders, remote, storage
 from elaswave.state.checkpoint.storage import Abilities
@@ -166,7 +166,7 @@ class FolderTrial:
         whereabouts = self._member.client.node_id, self._host
 
         def try_each() -> None:
-            with seal.outside_of_sandbox():  # a resumed run replays its steps in there
+            with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
                 for place in places:
                     abilities = storage.try_folder(place.folder)
                     mark = self._leave_mark(place.marks) if leaves_marks else ""
@@ -244,7 +244,7 @@ class FolderTrial:
     def _remove_marks(self) -> None:
         marks, self._marks = self._marks, []
         for mark in marks:
-            with suppress(OSError), seal.outside_of_sandbox():
+            with suppress(OSError), write_sandbox.outside_of_sandbox():
                 mark.unlink()
 
     def close(self) -> None:

@@ -6,7 +6,7 @@ No survivor has run what the script sets up under `if job.is_main:`. `script/loo
 from contextlib import suppress
 
 from elaswave.base.log import worker_log
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.ending import save_step
 from elaswave.core.member import Member
 from elaswave.core.recovery import recover

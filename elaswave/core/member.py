@@ -17,8 +17,8 @@ from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
 from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics, ScriptState
-from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.collective_backend import CollectiveBackend
 from elaswave.core.engine import Engine
 from elaswave.core.finish_line import FinishLine
 from elaswave.core.folder_trial import FolderTrial
@@ -156,7 +156,7 @@ class Member:
         self._passes: deque[torch.Event] = deque()
         self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
-        self.carrier = Carrier(kind, mesh, recorder, self.run_folder)
+        self.collective_backend = CollectiveBackend(kind, mesh, recorder, self.run_folder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
             if config.model.name == DEEPSPEED_MODEL_NAME:
                 why = "the DeepSpeed engine uses the built-in transport; leave this out"
@@ -188,7 +188,7 @@ class Member:
         self.engine.close()
         self.folder_trial.close()
         self.ownership.close(has_finished=self.has_finished)
-        self.carrier.close()
+        self.collective_backend.close()
         if not self.stays_in_job:
             self.mesh.detach()
             self.mesh.close()

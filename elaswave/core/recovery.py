@@ -10,8 +10,8 @@ from itertools import compress
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, all_on_one_machine, lost_between
-from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice
+from elaswave.core.collective_backend import gather_rows
 from elaswave.core.joining import patience_for_others_s
 from elaswave.core.member import WORLD, Member
 from elaswave.core.replacements import (
@@ -86,7 +86,7 @@ def _enter_view(
     engine = member.engine
     phases_s = recovery.phases_s
     with member.phase(Phase.DETECT, phases_s, since=interrupted_at):
-        member.carrier.end()  # first: stuck collectives hold memory, and allocations may wait for them
+        member.collective_backend.end()  # first: stuck collectives hold memory, and allocations may wait for them
         member.restart.follow_others()
         engine.release()
     with member.phase(Phase.AGREE, phases_s):

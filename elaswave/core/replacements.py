@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from, lost_between
-from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.collective_backend import gather_rows
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import Fenced
 from elaswave.launch.worker import exit_report, successor

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from elaswave.base import outages, patient_reads
 from elaswave.base.files import write_file
 from elaswave.base.topology import View
-from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.waiting import poll_views, wait_alone
 from elaswave.errors import LaunchError, Unrecoverable
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.command import tell_user
 from elaswave.launch.worker import arrival
@@ -131,14 +131,14 @@ class Restart:
         member.recorder.emit(Left, step=member.step, reason=GOES_BACK)
         member.client.close()
         member.recorder.close()
-        seal.show_output()
+        write_sandbox.show_output()
         os._exit(EXIT_GOES_BACK)
 
     def after_lost_state(self, error: Unrecoverable) -> NoReturn:
         """Go back to the newest checkpoint if the job resumes by itself, or NCCL has crashed; otherwise raise."""
         member = self._member
         has_trained = member.has_committed_step or member.training_index
-        if has_trained and member.carrier.faults.has_crashed():
+        if has_trained and member.collective_backend.faults.has_crashed():
             self.go_back("the state was lost after a crash inside NCCL", error, num_coming=self.num_coming)
         if not (self.follows_lost_state and has_trained):
             raise error
@@ -178,7 +178,7 @@ class Restart:
         except OSError:
             raise error from None
         if origin is None:
-            seal.file_history.forget_training(training)
+            write_sandbox.file_history.forget_training(training)
         if is_first:
             where = f"the checkpoint of step {step}" if step else "its beginning, as it has written no checkpoint"
             who = f"training {training + 1}" if training else "the job"

@@ -37,7 +37,7 @@ def connect_to_launcher() -> None:
     """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
     bootstrap.die_with_parent()
     exit_report.install()
-    arrival.seal_if_successor()
+    arrival.sandbox_if_successor()
     if folder := os.environ.get(RUN_FOLDER_VARIABLE):
         if training := stay.next_training():
             later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER_TRAINING}{training + 1}"

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from elaswave.config import Config
 from elaswave.control.protocol.codec import from_json, to_json
-from elaswave.core.carrier import gather_json
 from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile

@@ -19,7 +19,7 @@ from elaswave.core.main_worker import restart_with_main_worker
 from elaswave.core.member import Member
 from elaswave.core.recovery import rearrange, recover
 from elaswave.errors import Damaged, Dismissed, PeerLost
-from elaswave.launch import mailbox, seal
+from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, this_worker
 from elaswave.links.group import Group
@@ -42,8 +42,8 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
     try:
         member.engine.prepare()
         take_rank(member)
-        seal.end()
-        seal.file_history.begin_training(member.training_index)
+        write_sandbox.end()
+        write_sandbox.file_history.begin_training(member.training_index)
         if successor.is_successor():
             successor.request_successor()
         member.engine.begin()
@@ -102,7 +102,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.loss = result.loss
     member.mark_begun()
     this_worker.steps_trained += not this_worker.is_accumulating
-    member.carrier.note_commit()
+    member.collective_backend.note_commit()
     steps_trained = this_worker.steps_trained
     if this_worker.awaits_nccl or 0 < steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, steps_trained):
         _end_probation_if_due(member)
@@ -124,7 +124,9 @@ def _end_probation_if_due(member: Member) -> None:
         or this_worker.steps_trained >= NCCL_PROBATION_STEPS_MAX
         or member.checkpoints.is_due(member.step)
     )
-    this_worker.awaits_nccl = this_worker.is_unedited and member.carrier.is_on_probation and not has_much_to_lose
+    this_worker.awaits_nccl = (
+        this_worker.is_unedited and member.collective_backend.is_on_probation and not has_much_to_lose
+    )
     if not this_worker.awaits_nccl:
         mailbox.post(mailbox.Topic.TRAINED, True)
         background.write(end_probation, partial(end_probation, member.run_folder))

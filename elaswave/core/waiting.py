@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from elaswave.base.clock import Deadline
 from elaswave.base.formatting import duration
 from elaswave.base.topology import View
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.launch.command import tell_user
 from elaswave.links.group import Group

@@ -101,7 +101,7 @@ class Elastic(_AnyTrainer):
         self.__computation: Any = None
         self.__progress: Any = None
         rollouts.prepare_construction(self, args)
-        role.pass_barrier()
+        role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
         with replaced(args, fsdp=None):
             super().__init__(model, args, *rest, **more)
@@ -199,7 +199,7 @@ class Elastic(_AnyTrainer):
         if self.__is_training and logs.get("grad_norm") == 0:  # a successor has only now got the true one
             logs["grad_norm"] = float(self.__progress.last_update[0] or 0)
         super().log(logs, *args, **more)
-        role.pass_barrier()
+        role.end_main_tasks()
 
     # -- the job -----------------------------------------------------------------------------------------------
 
@@ -471,7 +471,7 @@ class Elastic(_AnyTrainer):
 
         While the job trains, its workers share the batches; a new worker only gets the result.
         """
-        role.pass_barrier()
+        role.end_main_tasks()
         plain_loop = super().evaluation_loop
         if self.__sharded_files is not None:
             leave_if_abandoned(self.__job)

@@ -163,7 +163,7 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
         shards=SimpleNamespace(layout=layout, index=0, optimizer=None),
         stage=stage,
         buckets=lambda: [(0, key, group)],
-        member=SimpleNamespace(carrier=SimpleNamespace(is_on=False)),
+        member=SimpleNamespace(collective_backend=SimpleNamespace(is_on=False)),
     )
     own = torch.cat([new[start:stop] for start, stop in layout.ranges(0)])
     gather_weights(job, SimpleNamespace(tensors={MASTER: own}), 1)  # type: ignore[arg-type]

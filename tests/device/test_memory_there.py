@@ -84,7 +84,9 @@ def test_bytes_per_parameter(numerics, dtype, workers, weight, ratio, monkeypatc
     with joined(numerics) as job:
         group = group_of(job, workers)
         monkeypatch.setattr(Step, "_collectives", lambda step, _: group if step.number > 2 else None)
-        monkeypatch.setattr(job.member.carrier, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0])
+        monkeypatch.setattr(
+            job.member.collective_backend, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0]
+        )
         digest_of_all({"": torch.ones(1, device=DEVICE)})  # makes a table, which doesn't grow with the model
         gc.collect()
         before = pretend.counts().bytes_now

@@ -387,7 +387,9 @@ def test_weights_of_16_bits_are_weighed_without_a_copy_of_all():
 def test_a_step_keeps_within_its_budget(job: Job, group: TorchGroup, monkeypatch: pytest.MonkeyPatch):
     """Of two workers with a GPU each: hardly anything crosses the bus, and the host lets the device work ahead."""
     monkeypatch.setattr(Step, "_collectives", lambda *_: group)
-    monkeypatch.setattr(job.member.carrier, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0])
+    monkeypatch.setattr(
+        job.member.collective_backend, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0]
+    )
     launches = [0]
 
     def once(kernel: Callable[..., Any]) -> Callable[..., Any]:

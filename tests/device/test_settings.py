@@ -33,7 +33,7 @@ def train(*, late: bool, numerics: str = "exact") -> bool:
             optimizer.step()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop_of(job).workers, "ids", ["one", "another"])
-            return loop_of(job).must_prove
+            return loop_of(job).must_check_determinism
 
 
 def test_the_script_chooses_the_precision_and_the_attention():

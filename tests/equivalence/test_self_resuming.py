@@ -10,7 +10,7 @@ from support.torchrun_job import TrainJob
 from support.training import ROOT, fault
 from support.warm import TORCHRUN_FRAMEWORKS
 
-from elaswave.launch.seal import history
+from elaswave.launch.write_sandbox import history
 
 SCRIPT = str(ROOT / "tests/support/self_resuming_script.py")
 slow = pytest.mark.slow

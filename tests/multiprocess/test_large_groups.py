@@ -9,7 +9,7 @@ import pytest
 import torch
 from support.ranks import Rank, start
 
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.integrations.sharding import to_main
 from elaswave.links import mesh, tree

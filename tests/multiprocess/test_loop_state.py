@@ -24,7 +24,9 @@ class Trained:
         self.optimizer, self.steps = torch.optim.Adam(self.weights[:5], lr=0.1), 0
         if me is not None:
             self.workers = SimpleNamespace(has_state=True, domains_of=tuple, run_together=lambda work: work())
-            self.workers.carrier = SimpleNamespace(carry=lambda group, groups, device, work: work(lambda group: group))
+            self.workers.collective_backend = SimpleNamespace(
+                carry=lambda group, groups, device, work: work(lambda group: group)
+            )
             self.enter(me)
             self.holders = Holders(self.workers, self.optimizer, copies=1)  # type: ignore[arg-type]
 

@@ -11,7 +11,7 @@ from torch import nn
 
 from elaswave.base.device import CPU
 from elaswave.config import Collectives, Numerics
-from elaswave.core.carrier import Carrier, gather_json
+from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
@@ -167,7 +167,9 @@ def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, mo
     even, uneven = [(0, 1.0), (1, 1.0), (2, 1.0)], [(0, 2.0), (1, 1.0), (3, 7.0)]
     plans = [even, even, uneven, uneven, [(0, 1.0), (BATCHES, 1.0)], [(1, 1.0)]]
 
-    def train(sums: Sums, me: int, size: int, carrier: Carrier | None = None, group: Any = ALONE) -> list[Any]:
+    def train(
+        sums: Sums, me: int, size: int, collective_backend: CollectiveBackend | None = None, group: Any = ALONE
+    ) -> list[Any]:
         found = list[Any]()
         sums.parameters[-1].requires_grad_(False)  # as a script may freeze some in a step
         for plan in plans:
@@ -175,29 +177,31 @@ def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, mo
             sums.begin(len(plan))
             for number, (batch, weight) in enumerate(mine):
                 sums.prepare_batch()
-                if carrier is not None and number + 1 == len(mine):
-                    sums.overlap_last_batch(carrier.present(group, CPU), lambda weight=weight: weight)
+                if collective_backend is not None and number + 1 == len(mine):
+                    sums.overlap_last_batch(collective_backend.present(group, CPU), lambda weight=weight: weight)
                 backward(sums, batch)
                 sums.accumulate(weight, is_last=number + 1 == len(mine))
             told, total = None, sum(weight for _, weight in plan)
-            if carrier is None:
+            if collective_backend is None:
                 sums.reduce(group, total)
             else:
-                told = [*dict.fromkeys(gather_json(group, sums.overlap_remaining(carrier.present(group, CPU))))]
+                told = [
+                    *dict.fromkeys(gather_json(group, sums.overlap_remaining(collective_backend.present(group, CPU))))
+                ]
                 if len(told) > 1:
                     sums.discard_overlapped()
-                carrier.carry(group, [group], CPU, lambda via, total=total: sums.reduce(via(group), total))
+                collective_backend.carry(group, [group], CPU, lambda via, total=total: sums.reduce(via(group), total))
             sums.set_gradients([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
             found.append([told, [None if one.grad is None else one.grad.view(-1).tolist() for one in sums.parameters]])
         return found
 
     def body(me: Rank) -> list[Any]:
-        group, carrier = me.enter(), Carrier(kind, me.mesh, Recorder())
-        while kind is Collectives.GLOO and carrier.used is not kind:
-            carrier.carry(group, [group], CPU, lambda via: None)
+        group, collective_backend = me.enter(), CollectiveBackend(kind, me.mesh, Recorder())
+        while kind is Collectives.GLOO and collective_backend.used is not kind:
+            collective_backend.carry(group, [group], CPU, lambda via: None)
             me.mesh.poll(0.01)
-        found = train(new_sums(), me.rank, 2, carrier, group)
-        carrier.close()
+        found = train(new_sums(), me.rank, 2, collective_backend, group)
+        collective_backend.close()
         return [[told for told, _ in found], [one for _, one in found] == expected]
 
     expected = [one for _, one in train(new_sums(), 0, 1)]

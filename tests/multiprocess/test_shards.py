@@ -10,7 +10,7 @@ from support.ranks import Rank, start
 from support.rules import decaying
 
 from elaswave.base.ranges import CHUNK
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest

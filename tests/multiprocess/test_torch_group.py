@@ -10,7 +10,7 @@ from support.ranks import Rank, start
 
 from elaswave.base.device import CPU
 from elaswave.config import Collectives
-from elaswave.core.carrier import Carrier, Via, gather_rows
+from elaswave.core.collective_backend import CollectiveBackend, Via, gather_rows
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.links.torch_group import FORMING_MAX
@@ -27,22 +27,22 @@ def numbers(rank: int) -> torch.Tensor:
 
 def add_up(group: Group, mine: torch.Tensor, via: Via) -> torch.Tensor:
     """All sums, of which each member has added up a part."""
-    carrier, spans = via(group), SPANS[3 - group.size]
+    collective_backend, spans = via(group), SPANS[3 - group.size]
     part, whole = torch.empty(sum(b - a for a, b in spans[group.rank]), dtype=torch.int64), torch.empty_like(mine)
-    with carrier.reducing(mine, [spans]) as reduce_next:
+    with collective_backend.reducing(mine, [spans]) as reduce_next:
         reduce_next(part)
-    carrier.all_gather(part, whole, spans)
+    collective_backend.all_gather(part, whole, spans)
     return whole
 
 
-def steps(me: Rank, carrier: Carrier, group: Group, wanted: Collectives) -> int:
+def steps(me: Rank, collective_backend: CollectiveBackend, group: Group, wanted: Collectives) -> int:
     """Add up until that is done by what is wanted; returns how often links have done it."""
     mine, expected = numbers(me.rank), sum(map(numbers, range(group.size)))
     for number in range(2000):
-        found = carrier.carry(group, [group], CPU, partial(add_up, group, mine))
+        found = collective_backend.carry(group, [group], CPU, partial(add_up, group, mine))
         assert torch.equal(found, expected)
         assert torch.equal(mine, numbers(me.rank))
-        if carrier.used is wanted:
+        if collective_backend.used is wanted:
             return number
         me.mesh.poll(0.01)
     raise AssertionError("no process group has come to be")
@@ -50,16 +50,16 @@ def steps(me: Rank, carrier: Carrier, group: Group, wanted: Collectives) -> int:
 
 def test_a_process_group_forms_behind_the_steps_and_again_without_a_lost_member():
     def body(me: Rank) -> list[int]:
-        group, carrier = me.enter(), Carrier(Collectives.GLOO, me.mesh, Recorder())
-        found = [steps(me, carrier, group, Collectives.GLOO)]
+        group, collective_backend = me.enter(), CollectiveBackend(Collectives.GLOO, me.mesh, Recorder())
+        found = [steps(me, collective_backend, group, Collectives.GLOO)]
         me.tell(ready=True)
         if me.rank == 2:
             me.mesh.wait(lambda: False)
         with pytest.raises(PeerLost):
-            carrier.carry(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
+            collective_backend.carry(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
         group = me.enter()
-        found += [steps(me, carrier, group, wanted) for wanted in (Collectives.LINKS, Collectives.GLOO)]
-        carrier.close()
+        found += [steps(me, collective_backend, group, wanted) for wanted in (Collectives.LINKS, Collectives.GLOO)]
+        collective_backend.close()
         return found
 
     with start(3, body) as ranks:
@@ -84,21 +84,21 @@ def test_links_do_what_a_process_group_fails_to_do():
             def emit(self, event):
                 messages.append(event["message"])
 
-        group, carrier = me.enter(), Carrier(Collectives.GLOO, me.mesh, Recorder((Sink(),)))
+        group, collective_backend = me.enter(), CollectiveBackend(Collectives.GLOO, me.mesh, Recorder((Sink(),)))
         for _ in range(3):
-            steps(me, carrier, group, Collectives.GLOO)
+            steps(me, collective_backend, group, Collectives.GLOO)
 
             def fails(via: Via, group=group) -> torch.Tensor:
                 if via(group) is not group and me.rank == 0:
                     raise RuntimeError("out of order")
                 return add_up(group, numbers(me.rank), via)
 
-            found = carrier.carry(group, [group], CPU, fails)
+            found = collective_backend.carry(group, [group], CPU, fails)
             assert torch.equal(found, numbers(0) + numbers(1))
-            assert carrier.used is Collectives.LINKS
+            assert collective_backend.used is Collectives.LINKS
         gather_rows(group, [0])
-        assert carrier.carry(group, [group], CPU, lambda via: via(group) is group)
-        carrier.close()
+        assert collective_backend.carry(group, [group], CPU, lambda via: via(group) is group)
+        collective_backend.close()
         return messages
 
     with start(2, body) as ranks:
@@ -119,17 +119,19 @@ def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():
     def body(me: Rank) -> list[str]:
         events = []
         group = me.enter()
-        carrier = Carrier(Collectives.GLOO, me.mesh, Recorder((SimpleNamespace(emit=events.append),)))
+        collective_backend = CollectiveBackend(
+            Collectives.GLOO, me.mesh, Recorder((SimpleNamespace(emit=events.append),))
+        )
         release = threading.Event()
         stuck = threading.Thread(target=release.wait, daemon=True)
         stuck.start()
         if me.rank == 0:
-            carrier._ending = [SimpleNamespace(thread=stuck)] * FORMING_MAX
+            collective_backend._ending = [SimpleNamespace(thread=stuck)] * FORMING_MAX
         for _ in range(3):
-            assert steps(me, carrier, group, Collectives.LINKS) == 0
+            assert steps(me, collective_backend, group, Collectives.LINKS) == 0
         release.set()
-        steps(me, carrier, group, Collectives.GLOO)
-        carrier.close()
+        steps(me, collective_backend, group, Collectives.GLOO)
+        collective_backend.close()
         return [event["message"] for event in events]
 
     with start(2, body) as ranks:
@@ -144,22 +146,22 @@ def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():
 
 def test_an_ordered_operation_that_fails_on_one_member_interrupts_all(monkeypatch: pytest.MonkeyPatch):
     """Nobody asks around it, so the other member learns of the failure by its link."""
-    monkeypatch.setattr("elaswave.core.carrier.VIEW_S", 0.01)
-    monkeypatch.setattr("elaswave.core.carrier.FAILURES_MAX", 1)
+    monkeypatch.setattr("elaswave.core.collective_backend.VIEW_S", 0.01)
+    monkeypatch.setattr("elaswave.core.collective_backend.FAILURES_MAX", 1)
 
     def body(me: Rank) -> None:
         group = me.enter()
-        carrier = Carrier(Collectives.GLOO, me.mesh, Recorder())
-        steps(me, carrier, group, Collectives.GLOO)
+        collective_backend = CollectiveBackend(Collectives.GLOO, me.mesh, Recorder())
+        steps(me, collective_backend, group, Collectives.GLOO)
         rounds = group._sequence
-        total = carrier.order(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
-        carrier.confirm(group)
+        total = collective_backend.order(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
+        collective_backend.confirm(group)
         assert torch.equal(total, numbers(0) + numbers(1))
         assert group._sequence == rounds, "no message over the links"
 
         received = torch.empty(SIZE, dtype=torch.int64)
         messages = [(1 - me.rank, numbers(me.rank))], [(1 - me.rank, received)]
-        carrier.order(group, [group], CPU, lambda via: via(group).shift(*messages))
+        collective_backend.order(group, [group], CPU, lambda via: via(group).shift(*messages))
         assert torch.equal(received, numbers(1 - me.rank))
 
         def fails(via: Via) -> None:
@@ -167,14 +169,14 @@ def test_an_ordered_operation_that_fails_on_one_member_interrupts_all(monkeypatc
                 raise RuntimeError("out of order")
 
         with pytest.raises(PeerLost):  # noqa: PT012
-            carrier.order(group, [group], CPU, fails)
-            carrier.confirm(group)
+            collective_backend.order(group, [group], CPU, fails)
+            collective_backend.confirm(group)
             group.barrier()  # the vote
         me.tell(interrupted=True)
         group = me.enter()
-        carrier.carry(group, [group], CPU, lambda via: None)
-        assert carrier._groups is None, "both know of the failure, and stay with the links"
-        carrier.close()
+        collective_backend.carry(group, [group], CPU, lambda via: None)
+        assert collective_backend._groups is None, "both know of the failure, and stay with the links"
+        collective_backend.close()
 
     with start(2, body) as ranks:
         ranks.view(range(2))

@@ -33,7 +33,7 @@ from elaswave.script.loop.step import Step
 from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.variables import objects
 
-COUNTED_MODULES = re.compile(r"(elaswave(?!\.launch\.seal)|torch)\b")
+COUNTED_MODULES = re.compile(r"(elaswave(?!\.launch\.write_sandbox)|torch)\b")
 """Calls in other packages depend on paths, variables and the processor; those of the write sandbox on the kernel."""
 
 
@@ -57,7 +57,7 @@ UNCOUNTED = NOTES | _codes(
 )
 """The Python calls of these functions vary, and don't count. Their rounds, messages and bytes do."""
 
-CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_proof, LayersRechecks._compute)
+CHECKS = _codes(Step._compute_batches_of_others, Step._compute_for_determinism_check, LayersRechecks._compute)
 """Their batches are computed only to be compared."""
 
 

@@ -89,7 +89,7 @@ def main():
                 model.blocks[0].bias.requires_grad_(True)
             if job.is_main:
                 sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
-                rows = loop_of(job).engine.rows
+                rows = loop_of(job).engine.shards
                 sys.stdout.write(f"in files {step.number} {len(rows.frozen)}\n")
                 sys.stdout.write(f"cut {step.number} {rows.committed().cut} for {len(rows.sharded_for)}\n")
                 if str(step.number) == os.environ.get("OVERWRITES_AT"):

@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 from support.blocking_pairs import Pairs, listen
 
-from elaswave.core import carrier
+from elaswave.core import collective_backend
 from elaswave.links import guard, torch_group
 
 
@@ -137,7 +137,7 @@ def _serial(_: torch.device) -> str:
 dist.ProcessGroupNCCL = Nccl
 torch.cuda.set_device = lambda device: None
 torch_group._problem = lambda kind, device: ""
-carrier.serial = _serial
+collective_backend.serial = _serial
 _launching = guard.Guard.launching
 
 

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 
 KIND, OUT, *KILLS = sys.argv[1:]
 OUT = Path(OUT)
@@ -38,7 +38,7 @@ history = []  # of the main worker alone
 
 def die_at(place):
     mark = MARKS / f"killed-{place}"
-    if place in KILLS and not mark.exists() and (place == "setup" or not seal.is_sealed()):
+    if place in KILLS and not mark.exists() and (place == "setup" or not write_sandbox.is_sandboxed()):
         mark.touch()
         if "node" in KILLS:
             os.kill(os.getppid(), signal.SIGKILL)

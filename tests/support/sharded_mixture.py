@@ -108,7 +108,7 @@ def make_optimizers():
 def train():
     for step in job.steps(loader, batches_per_step=5, steps=int(os.environ["STEPS"])):
         if step.number == 3 and not engine.loop.is_catching_up:
-            sys.stdout.write(f"state after step 2: {sum(engine.rows.committed().layout.unit_sizes)}\n")
+            sys.stdout.write(f"state after step 2: {sum(engine.shards.committed().layout.unit_sizes)}\n")
         if step.number in DECAYED_IN:  # no version counter tells of this
             torch._foreach_mul_([parameter.data for parameter in model.head.parameters()], 0.9)
         for x in step:
@@ -173,7 +173,7 @@ def reach(place):
     if is_due(place):
         os.kill(os.getpid(), signal.SIGKILL)
     if is_due(f"{place}-flip"):
-        for snapshot in engine.rows.snapshots.held().values():
+        for snapshot in engine.shards.snapshots.held().values():
             snapshot.shards[snapshot.own_part][5] ^= 1
     if is_due(f"misses-{place}"):
         job.member.mesh.wait(lambda: False, what=lambda: "a loss", needs=lambda: engine.loop.workers.group.peers)

@@ -20,7 +20,7 @@ from typing import TextIO
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker.node_client import NodeClient
 
 LOOK_S = 0.02
@@ -50,7 +50,7 @@ def tell_coming(agent: NodeClient) -> None:
 
 
 def work(agent: NodeClient, view: View) -> None:
-    seal.end()
+    write_sandbox.end()
     rank = agent.rank
     say(sys.stdout, f"toy of rank {rank} with pid {os.getpid()} is in")  # first: who is told of it may end this process
     tell("joined", rank=rank, spare="ELASWAVE_SPARE" in os.environ, run_folder=os.environ.get("ELASWAVE_RUN_FOLDER"))

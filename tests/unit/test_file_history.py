@@ -13,8 +13,8 @@ import torch
 from safetensors.torch import save_file
 
 from elaswave.base.background_writes import background
-from elaswave.launch import seal
-from elaswave.launch.seal import file_history, history
+from elaswave.launch import write_sandbox
+from elaswave.launch.write_sandbox import file_history, history
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ def in_worker(*parts, is_new=False):
             run = Path("../run").resolve()
             file_history.watch(run, [str(run)])
             if is_new:
-                seal.begin([str(run)])
+                write_sandbox.begin([str(run)])
             os.write(writer, str([part() for part in parts][-1]).encode())
             os._exit(0)
         except BaseException:
@@ -151,7 +151,7 @@ def test_a_later_training_finds_the_results_of_earlier_ones_and_not_its_own():
 
 def test_a_new_worker_notes_its_own_files_once_it_has_joined():
     before = in_worker(look_around)
-    in_worker(look_around, begin_training, seal.end, rotate, is_new=True)
+    in_worker(look_around, begin_training, write_sandbox.end, rotate, is_new=True)
     assert os.path.exists("out/checkpoint-12")
     assert in_worker(look_around, is_new=True) == before
 

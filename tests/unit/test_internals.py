@@ -68,7 +68,7 @@ NOT_RELIED_ON = {
     "integrations/trainer/sharded_zero.py": "_zero3_consolidated_16bit_state_dict",
     "launch/agent/fork_server.py": "_copier",
     "launch/worker/node_client.py": "_send _send_hello",
-    "launch/seal/folder.py": "_list_writable",
+    "launch/write_sandbox/folder.py": "_list_writable",
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives",

@@ -15,7 +15,7 @@ MESSAGES = "log.info('100 % news')\nworker_log.warning('trouble')\n"
 BOTH = "elaswave: 100 % news\nelaswave: trouble\n"
 QUIET = "logging.getLogger('elaswave').setLevel('WARNING')\n"
 OWN_HANDLER = "logging.getLogger('elaswave').addHandler(logging.StreamHandler())\n"
-SEAL = "from elaswave.launch import seal\nseal.begin([])\n"
+SEAL = "from elaswave.launch import write_sandbox\nwrite_sandbox.begin([])\n"
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ SEAL = "from elaswave.launch import seal\nseal.begin([])\n"
         ("logging.basicConfig(level='DEBUG')\n" + IMPORT + MESSAGES, BOTH),
         (QUIET + IMPORT + MESSAGES, "elaswave: trouble\n"),
         (OWN_HANDLER + IMPORT + MESSAGES, "100 % news\ntrouble\n"),
-        (IMPORT + SEAL + MESSAGES + "seal.end()\n" + MESSAGES, "elaswave: trouble\n" + BOTH),
+        (IMPORT + SEAL + MESSAGES + "write_sandbox.end()\n" + MESSAGES, "elaswave: trouble\n" + BOTH),
         (IMPORT + "sys.stderr.close()\n" + MESSAGES, ""),
     ],
     ids=["once beside the root logger", "level", "handler", "sandbox", "closed stderr"],

@@ -33,7 +33,7 @@ PARTS = {
     "script/uses/taint.py": "script-variables",
     "launch/worker/import_hooks.py": "its callers declare what they do with it",
     "launch/worker/trial_site.py": "trial-start",
-    "launch/seal/descriptors.py": "write-sandbox",
+    "launch/write_sandbox/descriptors.py": "write-sandbox",
     "launch/restarts/worker/safe_restarts.py": "atomic-save",
     "script/loop/main_tasks.py": "main-worker-questions",
     "script/variables/iterators.py": "script-loop",

@@ -1,4 +1,4 @@
-/* Lets the setup of a new worker find the files as the first workers have left them in theirs; see launch/seal.
+/* Lets the setup of a new worker find the files as the first workers have left them in theirs; see the sandbox.
  *
  * Before a worker creates, overwrites or removes a file, it notes that in the record of the newest training. A sealed
  * process undoes, for its own reads, the records of all trainings that its script has not begun yet.

@@ -11,9 +11,9 @@ import torch
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device import TensorBlock, fetch
 from elaswave.config import Config
-from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, find_undamaged
+from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.deepspeed.state import (
     KeptLayout,

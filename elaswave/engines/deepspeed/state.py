@@ -9,7 +9,7 @@ import torch
 from elaswave.base.device import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
 from elaswave.config import ZeroLayout
-from elaswave.core.carrier import gather_json, gather_rows, signed, unsigned
+from elaswave.core.collective_backend import gather_json, gather_rows, signed, unsigned
 from elaswave.engines.deepspeed.engine import EngineProxy
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
 from elaswave.links.group import Group

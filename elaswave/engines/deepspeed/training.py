@@ -15,7 +15,7 @@ from typing import Any
 from elaswave.base.topology import View
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
 from elaswave.core.engine import Engine, StepResult

@@ -9,7 +9,7 @@ from elaswave.base.clock import Clock
 from elaswave.base.device import release_freed_memory
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
-from elaswave.core.carrier import gather_rows, signed, unsigned
+from elaswave.core.collective_backend import gather_rows, signed, unsigned
 from elaswave.core.ending import leave_with_block
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import job_identity, shapes_identity
@@ -178,7 +178,7 @@ class LayersEngine(Engine):
 
     def begin(self) -> None:
         self.stage.set_device(self.member.device)
-        self.member.carrier.partners_in = partial(partners_in, self)
+        self.member.collective_backend.partners_in = partial(partners_in, self)
         self.governor.open(location_of(self.member.rank, self.member.device))
 
     # -- used by the parts of a step ---------------------------------------------------------------------------
@@ -429,7 +429,7 @@ class LayersEngine(Engine):
         plan = self.pacing.better_plan(member)
         if plan is None:
             return None
-        must_connect = member.carrier.expects_nccl() and not plan.routes() <= before.routes()
+        must_connect = member.collective_backend.expects_nccl() and not plan.routes() <= before.routes()
         if must_connect or (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
             return FOR_STRAGGLER
         self.pacing.present_plan = plan

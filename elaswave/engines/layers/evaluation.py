@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.device import copy_to_device
 from elaswave.config import Config
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.layers.build import MicroBatches
 from elaswave.engines.layers.data.dataset import Dataset
 from elaswave.engines.layers.data.microbatch import SampleIds

@@ -50,14 +50,14 @@ def choose_transport(engine: "LayersEngine") -> bool:
     """
     if not _sends_activations(engine):
         return False
-    engine.member.carrier.prepare(engine.member.world(), carried_groups(engine), engine.stage.device)
+    engine.member.collective_backend.prepare(engine.member.world(), carried_groups(engine), engine.stage.device)
     return _device_group(engine) is None
 
 
 def _device_group(engine: "LayersEngine") -> Group | TorchGroup | None:
     """Return the group of all members if it can send device tensors directly by now; otherwise None."""
     device = engine.stage.device
-    group = engine.member.carrier.present(engine.member.world(), device)
+    group = engine.member.collective_backend.present(engine.member.world(), device)
     return group if group.device == device else None
 
 
@@ -68,7 +68,7 @@ def device_messages(engine: "LayersEngine", agenda: "Agenda") -> DeviceMessages 
     world = engine.member.world()
     stream = engine.stage.message_stream
     assert stream is not None
-    interrupt = partial(engine.member.carrier.interrupt, world)
+    interrupt = partial(engine.member.collective_backend.interrupt, world)
     return DeviceMessages(agenda.transfers, world, stream, shift=device_group.shift, interrupt=interrupt)
 
 
@@ -77,7 +77,7 @@ class UpdateExchange:
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine
-        self._carrier = engine.member.carrier
+        self._carrier = engine.member.collective_backend
         self._world = engine.member.world()
 
     def shift(self, sends: Messages, receives: Messages) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.device import CPU, ShardSlot, copy_to_device
-from elaswave.core.carrier import Carrying, Via
+from elaswave.core.collective_backend import Carrying, Via
 from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.sharded_state import select_ranges
 from elaswave.links.device_group import block_elements
@@ -38,9 +38,11 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
     weights.begin_version(complete_on_host)
     stage.bind()  # frees the old weights before the new ones are allocated
     work = partial(_gather_buckets, engine, state, version, set(complete_on_host))
-    carrier = engine.member.carrier
+    collective_backend = engine.member.collective_backend
     on_device = (
-        carrier.carry_on(engine.member.world(), stage.device, work) if carrier.is_on else work(lambda group: group)
+        collective_backend.carry_on(engine.member.world(), stage.device, work)
+        if collective_backend.is_on
+        else work(lambda group: group)
     )
     for key, gathered in on_device.items():
         if key in complete_on_host:
@@ -69,12 +71,12 @@ def _gather_buckets(
     dtype = stage.weights.dtype
     device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
-        carrier = via(group)
+        collective_backend = via(group)
         spans = shards.layout.spans(number)
-        on_host = carrier.device == CPU if group.size > 1 else device_master is None
+        on_host = collective_backend.device == CPU if group.size > 1 else device_master is None
         if on_host:
             if key not in complete_on_host:
-                _gather_on_host(engine, state, version, (number, key), carrier)
+                _gather_on_host(engine, state, version, (number, key), collective_backend)
             stage.weights.mark_filled(key, version)
             continue
         own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
@@ -82,12 +84,12 @@ def _gather_buckets(
         on_device[key] = own_part
         if group.size > 1:
             on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))
-            carrier.all_gather(own_part, on_device[key], spans)
+            collective_backend.all_gather(own_part, on_device[key], spans)
     return on_device
 
 
 def _gather_on_host(
-    engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
+    engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], collective_backend: Carrying
 ) -> None:
     """Gather a bucket's weights in host memory.
 
@@ -101,9 +103,9 @@ def _gather_on_host(
     spans = shards.layout.spans(number)
     master = state.tensors[MASTER]
     if stage.device == CPU:
-        carrier.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
+        collective_backend.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
         return
-    size = block_elements(carrier.size)
+    size = block_elements(collective_backend.size)
     optimizer = shards.optimizer
     all_blocks = blocks(spans, size)
     own_blocks = blocks([own_ranges], size)
@@ -115,7 +117,7 @@ def _gather_on_host(
             and (arrived := optimizer.arrival(state, own_part[-1][1]))
         ):
             engine.member.mesh.await_device(arrived)
-        carrier.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
+        collective_backend.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
         next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
         first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
         weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)

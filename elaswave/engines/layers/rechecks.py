@@ -15,7 +15,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from elaswave.config import SnapshotMode
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.member import Member
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Subject

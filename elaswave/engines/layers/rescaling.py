@@ -8,7 +8,7 @@ import numpy as np
 
 from elaswave.base.ranges import intersect
 from elaswave.config import Numerics
-from elaswave.core.carrier import gather_rows
+from elaswave.core.collective_backend import gather_rows
 from elaswave.engines.layers.vote import Vote
 from elaswave.run import event_fields
 from elaswave.state.numerics import scales

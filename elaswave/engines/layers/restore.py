@@ -17,8 +17,8 @@ import torch
 from elaswave.base.device import CPU, Scalars, allocate
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
-from elaswave.core.carrier import gather_json, signed, unsigned
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
+from elaswave.core.collective_backend import gather_json, signed, unsigned
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.layers.migration import Migration, send_sums_to_owners

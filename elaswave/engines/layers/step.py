@@ -14,7 +14,7 @@ import torch
 from elaswave.base.device import CPU, copy_to_device, finish_reads, retain_freed_memory
 from elaswave.base.ranges import count as num_elements
 from elaswave.config import Collectives
-from elaswave.core.carrier import Carrying, Via
+from elaswave.core.collective_backend import Carrying, Via
 from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
 from elaswave.engines.layers import rescaling
@@ -99,7 +99,7 @@ class LayersStep:
         with member.part(StepPart.STEP):
             adjusted = adjusted_shard(engine.stage, shards, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
-            updates = UpdateExchange(engine) if member.carrier.expects_nccl() else None
+            updates = UpdateExchange(engine) if member.collective_backend.expects_nccl() else None
             state, digest_before, self._new_digests = shards.step(
                 gradient, self._gradient_scale, engine.stage, snapshot, adjusted, scalars, updates
             )
@@ -196,9 +196,9 @@ def _transport_fields(engine: "LayersEngine") -> CommitFields:
 
     A step counts as carried by NCCL only if its activations were, too.
     """
-    carrier = engine.member.carrier
-    fields = carrier.event_fields()  # in every step, or its staging would count for the next one
-    return {} if carrier.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
+    collective_backend = engine.member.collective_backend
+    fields = collective_backend.event_fields()  # in every step, or its staging would count for the next one
+    return {} if collective_backend.used is Collectives.NCCL and engine.open_step.sends_through_host else fields
 
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
@@ -206,7 +206,9 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     with engine.member.part(StepPart.REDUCE):
         work = partial(_reduce_audited, engine, engine.migration.take_sums())
         groups = carried_groups(engine)
-        carry = partial(engine.member.carrier.carry, engine.member.world(), groups, engine.stage.device, work)
+        carry = partial(
+            engine.member.collective_backend.carry, engine.member.world(), groups, engine.stage.device, work
+        )
         gradient, audit = carry()
         while engine.rechecks.rejects_sums(audit):
             del gradient  # the next try needs its memory

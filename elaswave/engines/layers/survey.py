@@ -14,7 +14,7 @@ import torch
 
 from elaswave.base.device import Scalars
 from elaswave.config import Denormals
-from elaswave.core.carrier import gather_json, gather_rows, signed
+from elaswave.core.collective_backend import gather_json, gather_rows, signed
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.layers.pipeline.copies import digest_of_tensor

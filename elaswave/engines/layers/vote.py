@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from elaswave.base.ranges import Range, intersect
-from elaswave.core.carrier import signed, unsigned
+from elaswave.core.collective_backend import signed, unsigned
 from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.pipeline.experts import bias_change
 from elaswave.engines.layers.pipeline.stage import Stage

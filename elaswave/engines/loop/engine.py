@@ -81,7 +81,7 @@ class ReplicatedEngine(LoopEngine):
         has_new = num_kept > self.num_shared
         data = loop.batches.identity()
         if has_new:
-            loop.gradients.is_proven = False
+            loop.gradients.is_determinism_checked = False
 
         def share() -> None:
             workers.gather(

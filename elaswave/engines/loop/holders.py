@@ -208,7 +208,9 @@ class Holders:
             ]
             own_part = torch.cat(own_weights) if own_weights else all_weights[:0]
             args = own_part, all_weights, spans
-            self._workers.carrier.carry(group, [group], device, lambda via, args=args: via(group).all_gather(*args))
+            self._workers.collective_backend.carry(
+                group, [group], device, lambda via, args=args: via(group).all_gather(*args)
+            )
             for number, (start, stop) in bounds.items():
                 if holder_ranks[number][0] != own_rank:
                     parameters[number].copy_(all_weights[start:stop].view_as(parameters[number]))

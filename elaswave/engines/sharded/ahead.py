@@ -72,7 +72,7 @@ class RunAhead:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._snapshots = engine.rows.snapshots
+        self._snapshots = engine.shards.snapshots
         self.pending: PendingStep | None = None
         self.must_wait = False
         self._recomputation: Recomputation | None = None
@@ -104,7 +104,7 @@ class RunAhead:
             return False
         is_last = step.ends_epoch or step.number >= loop.epochs.last_step
         is_saved = self._member.checkpoints.is_due(step.number) or loop.files.are_due
-        has_exported = bool(self._engine.whole_tensors.receivers)
+        has_exported = bool(self._engine.unsharded_tensors.receivers)
         has_done_more = self.must_wait or has_exported or loop.workers.agreements != self._expected_agreements
         is_recovering = self.pending is not None or self._recomputation is not None
         if is_last or is_saved or has_done_more or is_recovering or loop.once.is_used:
@@ -156,7 +156,9 @@ class RunAhead:
             return
         self._num_in_batch += 1
         transit = self._snapshots.transit
-        may_be_recorded = rounds.is_recheck or (loop.must_prove and loop.gradients.is_noisy)  # with our operations
+        may_be_recorded = rounds.is_recheck or (
+            loop.must_check_determinism and loop.gradients.is_noisy
+        )  # with our operations
         if transit is None or may_be_recorded:
             return
         self._num_passed += 1

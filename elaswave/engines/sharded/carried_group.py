@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.device import untracked
-from elaswave.core.carrier import Carrying, Via
+from elaswave.core.collective_backend import Carrying, Via
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages
 from elaswave.links.torch_group import TorchGroup
@@ -134,4 +134,4 @@ class CarriedGroup:
             if isinstance(transport, TorchGroup) and not (are_floats and engine.rounds.all_batches):
                 transport.confirm()
 
-        engine.member.carrier.order(engine.loop.workers.group, None, device, run)
+        engine.member.collective_backend.order(engine.loop.workers.group, None, device, run)

@@ -81,7 +81,7 @@ class Collectives:
         The engine uses this for its own purposes. With `is_queued`, the collective is only queued in the device's
         present stream.
         """
-        transport = self._member.carrier.order if is_queued else self._member.carrier.carry
+        transport = self._member.collective_backend.order if is_queued else self._member.collective_backend.carry
         group = self.group_along(axes)
         transport(self._loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
 
@@ -91,7 +91,9 @@ class Collectives:
         if device == CPU:
             group.shift(sends, receives)
             return
-        self._member.carrier.order(group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives))
+        self._member.collective_backend.order(
+            group, self.carried_groups(), device, lambda via: via(group).shift(sends, receives)
+        )
 
     def launch_posted(self) -> None:
         """Launch the sends and receives that the batch has posted.

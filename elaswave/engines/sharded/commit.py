@@ -38,14 +38,14 @@ class Commit:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
-        self._snapshots = engine.rows.snapshots
+        self._shards = engine.shards
+        self._snapshots = engine.shards.snapshots
 
     def snapshot_start(self) -> None:
         """Take the first snapshot of a loop; initial workers first check that the job fits in memory."""
         engine = self._engine
-        engine.whole_weights.after_restoring()
-        if self._loop.status.is_founder:
+        engine.unsharded_weights.after_restoring()
+        if self._loop.status.is_initial_worker:
             memory_check.check_hosts(engine)
             memory_check.check_devices(engine)
         self._loop.workers.group.barrier()  # in place of a step's vote; see `snapshots`
@@ -76,7 +76,7 @@ class Commit:
             activity: describes where the script is, which must be the same on all workers.
             may_travel: the script may go on before the copies have arrived; see `ahead`.
         """
-        self._engine.whole_weights.before_commit()
+        self._engine.unsharded_weights.before_commit()
         is_compared = self._loop.compares_weights(self._member.step)
         weights = self._engine.kept.start_digest(self._member.mesh.read) if is_compared else None
         self._copy_state(activity, weights, may_travel=may_travel)
@@ -97,7 +97,7 @@ class Commit:
         except _FrozenChanged as changed:
             unchanged = {number: shard for number, shard in shards.frozen.items() if number not in changed.numbers}
             self._copy(unchanged, activity, digests, may_travel=False)
-        self._engine.whole_tensors.receivers.clear()
+        self._engine.unsharded_tensors.receivers.clear()
 
     def _copy(
         self, frozen: Mapping[int, FrozenShard], activity: str, digests: _StepDigests, *, may_travel: bool

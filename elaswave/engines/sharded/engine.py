@@ -53,10 +53,10 @@ from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.served_check import ServedCheck
 from elaswave.engines.sharded.shards import split_state
 from elaswave.engines.sharded.swap import Swap
+from elaswave.engines.sharded.unsharded_steps import UnshardedSteps
+from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
+from elaswave.engines.sharded.unsharded_weights import UnshardedWeights
 from elaswave.engines.sharded.vacancy import Vacancy
-from elaswave.engines.sharded.whole_steps import WholeSteps
-from elaswave.engines.sharded.whole_tensors import WholeTensors
-from elaswave.engines.sharded.whole_weights import WholeWeights
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.run_folder import fix_places
@@ -77,7 +77,7 @@ class ShardedEngine(LoopEngine):
 
     Attributes:
         grid: how the members share the model now; `script_grid`: as the script has sharded it.
-        rows: the committed snapshot of the local shards.
+        shards: the committed snapshot of the local shards.
         has_begun: the first loop has begun, so there are other workers.
         syncs_within_batch: modules for which `set_requires_gradient_sync` counts, as each batch ends with it true.
         save_together: a function that saves in place of `Job.on_stop` and the job's own checkpoint; all workers call it
@@ -101,7 +101,7 @@ class ShardedEngine(LoopEngine):
         self.has_lost_member = False
         self.save_together: Callable[[], str] | None = None
         self.syncs_within_batch = set[Any]()
-        self.rows = CommittedShards(self)
+        self.shards = CommittedShards(self)
         self.commit = Commit(self)
         self.collectives = Collectives(self)
         self.models = ShardedModels(self)
@@ -119,12 +119,12 @@ class ShardedEngine(LoopEngine):
         self.served_check = ServedCheck(self)
         self.headroom = Headroom(self)
         self.vacancy = Vacancy(self)
-        self.whole_tensors = WholeTensors(self, self.kept)
-        self.whole_steps = WholeSteps(self)
-        self.whole_weights = WholeWeights(self)
+        self.unsharded_tensors = UnshardedTensors(self, self.kept)
+        self.unsharded_steps = UnshardedSteps(self)
+        self.unsharded_weights = UnshardedWeights(self)
         self.mixed_gradients = MixedGradients(self)
         self.script_tensors = ScriptTensors(self)
-        self.kept.whole_steps = self.whole_steps
+        self.kept.unsharded_steps = self.unsharded_steps
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.gradients = ShardedGradients(self, lambda: self.kept.units)
         self.rounds = RoundAssignment(loop.workers, loop.ranks)
@@ -133,7 +133,7 @@ class ShardedEngine(LoopEngine):
         loop.saver = ShardSaver(
             member,
             self.kept,
-            self.rows.committed,
+            self.shards.committed,
             lambda: script_state_of(loop),
             lambda: loop.status.weights_digest,
             lambda: self.script_grid,
@@ -162,10 +162,10 @@ class ShardedEngine(LoopEngine):
         return init_device_mesh(device.type, (data_parallel, partners), mesh_dim_names=("dp", "tp"))
 
     def keep(self, thing: Any, copies: int | None) -> None:
-        self.rows.copies = copies or self.rows.copies
+        self.shards.copies = copies or self.shards.copies
         self._keep_calls.append((thing, copies))
         if isinstance(thing, torch.optim.Optimizer):
-            self.whole_steps.admit(thing)
+            self.unsharded_steps.admit(thing)
         self.kept.add(thing)
 
     @property
@@ -195,15 +195,15 @@ class ShardedEngine(LoopEngine):
         """Remove this engine's process group and optimizer hooks from torch, before another engine takes over."""
         leave_group()
         self.kept.by_row.close()
-        self.whole_steps.close()
-        self.whole_weights.close()
+        self.unsharded_steps.close()
+        self.unsharded_weights.close()
 
     # -- a loop begins -----------------------------------------------------------------------------------------
 
     def before_loop(self) -> None:
         self.models.connect()
         self.mixed_gradients.before_loop()
-        self.whole_weights.before_loop()
+        self.unsharded_weights.before_loop()
 
     def share_newly_kept(self) -> None:
         """Give the objects that were kept since the last loop the first worker's values, except sharded tensors."""
@@ -249,7 +249,7 @@ class ShardedEngine(LoopEngine):
         """Begin to train in a loop; if all workers begin here (`is_first_step`), take its first snapshot together."""
         self.has_begun = True
         self._first_step = self.member.step + 1
-        if self.loop.status.is_founder and self.script_grid.exchanges_tokens:
+        if self.loop.status.is_initial_worker and self.script_grid.exchanges_tokens:
             fix_places(self.member.run_folder)
         if is_first_step:
             self.loop.workers.run_together(self.commit.snapshot_start)
@@ -264,12 +264,12 @@ class ShardedEngine(LoopEngine):
             self.loop.script.snapshot_before_step()
             self.swap.begin_step()
             self.ahead.before_step()
-            self.whole_weights.before_step()
+            self.unsharded_weights.before_step()
 
     def before_batches(self) -> None:
         self.block_buffers.open()
         self.mixed_gradients.before_batches()
-        self.whole_weights.before_batches()
+        self.unsharded_weights.before_batches()
         self.swap.before_batches()
         self.first_round.before_batches()
         self.served_check.before_batches()
@@ -279,7 +279,7 @@ class ShardedEngine(LoopEngine):
         """Finish the communication of the batch just computed; raise PeerLost if a member has failed during it."""
         self.collectives.launch_posted()
         self.mixed_gradients.after_batch()
-        self.whole_weights.after_batch()
+        self.unsharded_weights.after_batch()
         self.ahead.after_batch()
         if self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.batch_gradients.end_batch()
@@ -298,10 +298,10 @@ class ShardedEngine(LoopEngine):
         """
         if self.rounds.all_batches:
             check_same_block(self.member, self.loop.workers.group, "needs no further block")
-        self.member.carrier.prove(self.loop.workers.group)
+        self.member.collective_backend.prove(self.loop.workers.group)
 
     def side_reports(self) -> list[SideReport]:
-        return [SideReport(self.rows.snapshots.note_arrival, self.ahead.learn)]
+        return [SideReport(self.shards.snapshots.note_arrival, self.ahead.learn)]
 
     def agree(self) -> bool:
         """Count an agreement and return true, without any message.
@@ -317,7 +317,7 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
         self.block_buffers.close()
         self.first_round.after_batches()
-        self.whole_weights.after_batches()
+        self.unsharded_weights.after_batches()
         self.headroom.note_peak()
         if is_abandoned and self.gradients.sharded_sums is not None:
             self.gradients.sharded_sums.give_zeros()
@@ -327,8 +327,8 @@ class ShardedEngine(LoopEngine):
 
         In a step that is rechecked, it also steps a sample of the neighbours' shards.
         """
-        self.whole_weights.before_optimizer(optimizer)
-        if optimizer in self.whole_steps:
+        self.unsharded_weights.before_optimizer(optimizer)
+        if optimizer in self.unsharded_steps:
             return
         callbacks = None
         if self.loop.is_in_step:
@@ -379,7 +379,7 @@ class ShardedEngine(LoopEngine):
         super().secure_step()
         steps_here = self.member.step - self._first_step + 1
         if steps_here.bit_count() == 1 and not self.has_vacancy:  # ever more rarely, as it takes a while
-            self.unkept.watch(self.rows.tensors(), refuses=steps_here == 1)
+            self.unkept.watch(self.shards.tensors(), refuses=steps_here == 1)
             self.script_tensors.inspect()
 
     # -- a committed step whose snapshot is still in transit ---------------------------------------------------
@@ -440,12 +440,12 @@ class ShardedEngine(LoopEngine):
 
     def close(self) -> None:
         self.kept.by_row.close()
-        self.whole_steps.close()
-        self.whole_weights.close()
+        self.unsharded_steps.close()
+        self.unsharded_weights.close()
         self.mixed_gradients.close()
         self.gradients.close()
         self.block_buffers.close()
-        self.rows.snapshots.memory.release()
+        self.shards.snapshots.memory.release()
         super().close()
 
     # -- the model and its gradients ---------------------------------------------------------------------------
@@ -469,11 +469,11 @@ class ShardedEngine(LoopEngine):
 
     def digest_weights(self) -> Digests:
         digests = Digests()
-        digests.note("", self.rows.snapshots.newest.weights_digest)
+        digests.note("", self.shards.snapshots.newest.weights_digest)
         return digests
 
     def compute_together(self, work: Callable[[], Result]) -> Result:
-        return self.whole_tensors.gather(work)
+        return self.unsharded_tensors.gather(work)
 
     def free_gathered_weights(self) -> None:
         self.kept.reshard()
@@ -552,7 +552,7 @@ class ShardedEngine(LoopEngine):
 
     # -- workers join and leave --------------------------------------------------------------------------------
 
-    def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
+    def initial_members(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         return worker_ids
 
     def layout(self) -> list[Any]:
@@ -569,7 +569,7 @@ class ShardedEngine(LoopEngine):
 
     def state_to_send(self) -> dict[str, Any]:
         """Return the state that all workers have in common, with marks in place of sharded tensors."""
-        return self.rows.present_state().unsharded
+        return self.shards.present_state().unsharded
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """Adopt the position in the training that another worker has sent.
@@ -595,7 +595,7 @@ class ShardedEngine(LoopEngine):
 
     @property
     def state_outlives_loss(self) -> bool:
-        return self.rows.have_copies
+        return self.shards.have_copies
 
     def holders_of_state(self) -> list[list[str]]:
         return self.placement.holders_of_state()

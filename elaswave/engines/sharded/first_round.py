@@ -63,7 +63,7 @@ class FirstRound:
         """Record or compare the digest of all shards' sums, if the first round has just ended. Raises PeerLost."""
         engine = self._engine
         key = self._key
-        if key is None or engine.rounds.is_recheck or engine.gradients.is_first_of_proof:
+        if key is None or engine.rounds.is_recheck or engine.gradients.is_first_of_two:
             return
         self._key = None
         sums = engine.gradients.sharded_sums

@@ -84,7 +84,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]
     parts = [part for part in all_parts if id(part.sharded_param) in wanted]
     in_use = [part for part in all_parts if id(part._unsharded_param) in wanted]  # FSDP2 has gathered these itself
-    wholes = engine.whole_tensors.gather(lambda: _gather(engine, parts)) if parts else []
+    wholes = engine.unsharded_tensors.gather(lambda: _gather(engine, parts)) if parts else []
     units = [
         unit for _, unit in engine.kept.units if all(id(part.sharded_param) in wanted for part in unit.fsdp_params)
     ]

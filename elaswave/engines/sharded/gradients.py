@@ -38,15 +38,15 @@ class ShardedGradients(Gradients):
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # of the trained parameters
         self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # by the present members, as each reduction asks
-        engine.member.carrier.is_all_to_all = self._is_all_to_all
-        engine.member.carrier.partners_in = lambda group: engine.rows.remote_partners(group.members)
+        engine.member.collective_backend.is_all_to_all = self._is_all_to_all
+        engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_partners(group.members)
 
     def _axes_with_direct_sends(self) -> list[str]:
         """Return `axes_with_direct_sends` for the present members, cached until they change."""
         engine = self._engine
         members = engine.loop.workers.ids
         if members not in self._with_direct_sends:
-            nodes = engine.rows.snapshots.nodes()
+            nodes = engine.shards.snapshots.nodes()
             self._with_direct_sends = {members: axes_with_direct_sends(engine.grid, nodes, engine.kept.rank)}
         return self._with_direct_sends[members]
 
@@ -125,12 +125,12 @@ class ShardedGradients(Gradients):
         if self.sharded_sums is not None:
             self.sharded_sums.close()
 
-    def restart(self, *, proven: bool) -> None:
+    def restart(self, *, is_checked: bool) -> None:
         """Forget a determinism check that a failure has interrupted.
 
         `proven`: no further check is needed; it must be the same on all workers.
         """
-        self.is_proven = proven
+        self.is_determinism_checked = is_checked
         self._compared = []
         self._first_digests = None
         self._second_digests = None
@@ -142,35 +142,35 @@ class ShardedGradients(Gradients):
         self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
-    def prove(self, *, defers: bool = False) -> None:
+    def compare_computations(self, *, defers: bool = False) -> None:
         """Digest the sums of the determinism check's second computation of a batch, to compare them with the first.
 
-        If it `defers`, or on a device, a later `check_proof` compares them.
+        If it `defers`, or on a device, a later `refuse_if_nondeterministic` compares them.
         """
         assert self.sharded_sums is not None
         if len(self._compared) == 1:
             self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
-        super().prove(defers=defers)
+        super().compare_computations(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:
         return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]
 
     @property
-    def has_failed_proof(self) -> bool:
+    def has_failed_determinism_check(self) -> bool:
         results = [digests.results() for digests in self._compared]
-        return super().has_failed_proof or (len(results) == 2 and results[0] != results[1])
+        return super().has_failed_determinism_check or (len(results) == 2 and results[0] != results[1])
 
-    def forget_proof(self) -> None:
-        super().forget_proof()
+    def forget_determinism_check(self) -> None:
+        super().forget_determinism_check()
         self._compared = []
 
     @property
     def _changes(self) -> str:
         return super()._changes + INJECTED * self._engine.grid.mixes_gradients
 
-    def check_proof(self) -> None:
+    def refuse_if_nondeterministic(self) -> None:
         """Raise NotElastic if the determinism check's two computations of a batch gave a parameter other gradients."""
-        super().check_proof()
+        super().refuse_if_nondeterministic()
         if len(self._compared) < 2:
             return
         assert self.sharded_sums is not None

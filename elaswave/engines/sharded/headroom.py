@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import ShardVersion, largest_shard

@@ -29,7 +29,7 @@ class Installer:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
+        self._shards = engine.shards
 
     def install(self, unsharded: Any, old_state: SplitState) -> None:
         """Reshard the script's objects for the present members, and load the committed shard into them.
@@ -74,7 +74,9 @@ class Installer:
         self._shards.sharded_for = self._loop.workers.ids
         self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
-        self._engine.gradients.restart(proven=self._shards.committed().step > 0 and not self._loop.ranks.sharded.size)
+        self._engine.gradients.restart(
+            is_checked=self._shards.committed().step > 0 and not self._loop.ranks.sharded.size
+        )
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, of any number of workers."""

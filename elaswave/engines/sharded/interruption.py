@@ -29,7 +29,7 @@ class Interruption:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
+        self._shards = engine.shards
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False
@@ -43,7 +43,7 @@ class Interruption:
         """
         engine = self._engine
         engine.has_lost_member = True
-        if not (engine.abandon_step() or engine.rounds.all_batches or engine.whole_tensors.repeats):
+        if not (engine.abandon_step() or engine.rounds.all_batches or engine.unsharded_tensors.repeats):
             self.is_stranded = True
             self._loop.workers.recover()
 
@@ -59,7 +59,7 @@ class Interruption:
         loop = self._loop
         if engine.script_grid.partners > 1:
             return not engine.abandon_step()
-        engine.whole_weights.adopt_changes()
+        engine.unsharded_weights.adopt_changes()
         state = self._shards.present_state()
         awaits_main = self._member.client.newest_view.successor is not None  # who is to take part in this step
         if awaits_main or loop.ranks.sharded.size:
@@ -100,7 +100,9 @@ class Interruption:
         if self._loop.present_step is None or self.is_restored or not self._member.views.is_recovered:
             return False
         try:
-            self._member.carrier.confirm(self._loop.workers.group)  # an aborted gather leaves arbitrary bytes
+            self._member.collective_backend.confirm(
+                self._loop.workers.group
+            )  # an aborted gather leaves arbitrary bytes
         except PeerLost:
             return True
         return self._engine.has_lost_member or self._loop.status.step_is_abandoned

@@ -26,7 +26,7 @@ class ShardedKept(Kept):
 
     takes_sharded = True
     units: Sequence[tuple[Any, Unit]] = ()
-    whole_steps: Container[torch.optim.Optimizer] = ()  # those that never see shards
+    unsharded_steps: Container[torch.optim.Optimizer] = ()  # those that never see shards
     grid = Grid()
     rank = 0
 
@@ -72,7 +72,7 @@ class ShardedKept(Kept):
         if isinstance(kept_object, nn.Module):
             with self.module_states.loading(kept_object, state):
                 return super()._load_object(kept_object, state)
-        if not isinstance(kept_object, torch.optim.Optimizer) or kept_object in self.whole_steps:
+        if not isinstance(kept_object, torch.optim.Optimizer) or kept_object in self.unsharded_steps:
             return super()._load_object(kept_object, state)
         with self.by_row.shown_to(kept_object):
             return super()._load_object(

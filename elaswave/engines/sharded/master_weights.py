@@ -1,4 +1,4 @@
-"""Sharded master weights of a model that stays unsharded, as with ZeRO-1 and 2; `whole_weights` trains such models.
+"""Sharded master weights of a model that stays unsharded, as with ZeRO-1 and 2; `unsharded_weights` trains such models.
 
 Optimizers, snapshots and checkpoints have the masters, under the names of the model's parameters. They have the fields
 of FSDP2's units and parameters that the engine reads, so it treats both alike. Between steps each unsharded weight

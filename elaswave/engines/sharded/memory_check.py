@@ -13,7 +13,7 @@ from elaswave.base import limits
 from elaswave.base.log import worker_log
 from elaswave.base.topology import MACHINE_DIGITS
 from elaswave.config import Collectives
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.master_weights import Master
@@ -55,7 +55,7 @@ def check_hosts(engine: "ShardedEngine") -> None:
     def routes_of(copies: int) -> Routes:
         return copy_routes(workers.domains_of(workers.ids), copies, engine.grid)
 
-    _carry_out(engine, lambda model: judge_hosts(model, _shards(engine), hosts, engine.rows.copies, routes_of))
+    _carry_out(engine, lambda model: judge_hosts(model, _shards(engine), hosts, engine.shards.copies, routes_of))
 
 
 def check_devices(engine: "ShardedEngine") -> None:
@@ -90,7 +90,7 @@ def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
         return 0
     shards = _shards(engine)
     partners = engine.script_grid.partners
-    sizes = Counter(engine.rows.snapshots.nodes()).values()
+    sizes = Counter(engine.shards.snapshots.nodes()).values()
     per_node = max(sizes) if len(sizes) > 1 else shards * partners
     return connection_bytes(shards, partners, per_node, engine.gradients.numerics)
 
@@ -148,14 +148,14 @@ def size_of_weights(engine: "ShardedEngine") -> ModelSize:
                 trained_bytes += elements * parameter.itemsize
             else:
                 frozen_bytes += elements * parameter.itemsize
-    in_files = sum(shard.leaf.partner_shape[0] * shard.leaf.row_bytes for shard in engine.rows.frozen.values())
+    in_files = sum(shard.leaf.partner_shape[0] * shard.leaf.row_bytes for shard in engine.shards.frozen.values())
     masters = [part for _, unit in engine.kept.units for part in unit.fsdp_params if isinstance(part, Master)]
     return ModelSize(
         state_bytes=trained_bytes,
         trained_elements=sum(blocks),
         block_elements=max(blocks),
         frozen_bytes=frozen_bytes,
-        copied_frozen_bytes=max(0, frozen_bytes - in_files) if engine.rows.have_copies else 0,
+        copied_frozen_bytes=max(0, frozen_bytes - in_files) if engine.shards.have_copies else 0,
         unsharded_bytes=sum(master.whole.nbytes for master in masters),
         viewed_bytes=sum(master.whole.nbytes for master in masters if master.whole.dtype == master.sharded_param.dtype),
         is_offloaded=engine.kept.device == devices.CPU,

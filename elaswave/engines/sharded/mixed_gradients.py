@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.fsdp.default_group import in_backward
 from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
@@ -133,7 +133,7 @@ class MixedGradients:
         try:
             backward(tensors, grad_tensors, *arguments, **options)
         except Exception:
-            engine.collectives.communicate(lambda: engine.member.carrier.confirm(self._loop.workers.group))
+            engine.collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
             if engine.is_live:
                 raise
             end_passes(engine.kept.units)
@@ -158,7 +158,7 @@ class MixedGradients:
                 lambda: gather_json(engine.collectives.group_along("partners"), own)
             ):
                 mean = statistics.mean(weight for weight in of_group if weight is not None)
-                scale = 2.0 if self._loop.gradients.is_first_of_proof and may_double else 1.0
+                scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
                 if len({*of_group}) > 1 and not self._is_provable:
                     self._loop.hints.tell("injected", UNCHECKED)
                 self._weights = Weights(step._weight, mean / scale, scale * own / mean if own else 0.0)

@@ -46,7 +46,7 @@ class Neighbours:
         if not (parameters := sampled_parameters(optimizer, engine.member.step)):
             return None
         device = parameters[0].device
-        snapshot = engine.rows.committed()
+        snapshot = engine.shards.committed()
         grid = engine.grid
         rank = engine.kept.rank
         copies = {
@@ -61,7 +61,7 @@ class Neighbours:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
             engine.collectives.shift(device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
-        numbers: Numbers = {memory_of(tensor): number for number, tensor in enumerate(engine.rows.tensors())}
+        numbers: Numbers = {memory_of(tensor): number for number, tensor in enumerate(engine.shards.tensors())}
         twins = Twins(optimizer, parameters, numbers, copies, gradients)
         end_check = self.verify(optimizer, {rank: dict(enumerate(parameters)), **twins.parameters})
         _, digests = self._verified[-1]

@@ -1,7 +1,7 @@
 """Lets optimizers step this worker's local shards as plain tensors.
 
 torch would dispatch each operation for sharded tensors, which takes longer than computing it, and longer still when the
-members have just changed. For optimizers whose results depend on more than a row, see `whole_steps`.
+members have just changed. For optimizers whose results depend on more than a row, see `unsharded_steps`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

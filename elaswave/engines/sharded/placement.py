@@ -23,8 +23,8 @@ class Placement:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
-        self._snapshots = engine.rows.snapshots
+        self._shards = engine.shards
+        self._snapshots = engine.shards.snapshots
 
     def layout(self) -> list[Any]:
         """Return what a new worker must know of the sharding: the script's grid, and sizes of snapshot buffers."""

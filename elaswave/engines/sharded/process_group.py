@@ -200,7 +200,7 @@ class JobGroup(ElasticProcessGroup):
             return operation(self, *arguments)
         except PeerLost:
             self._engine.interruption.note_failure()
-            if self._engine.whole_tensors.writes:
+            if self._engine.unsharded_tensors.writes:
                 raise
             return operation(self, *arguments)
 
@@ -242,7 +242,7 @@ class JobGroup(ElasticProcessGroup):
             raise NotElastic("torch.distributed", operation, reason, remedy)
         if self._engine.loop.status.has_asked_for_main and not self._engine.loop.status.is_computing:
             self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
-        self._engine.ahead.must_wait |= self._engine.whole_tensors.writes
+        self._engine.ahead.must_wait |= self._engine.unsharded_tensors.writes
         if self._axes is None:
             reason = "is used with a group that isn't one of a device mesh"
             raise NotElastic("torch.distributed", operation, reason, "take one of init_device_mesh")

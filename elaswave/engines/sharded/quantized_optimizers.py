@@ -1,6 +1,6 @@
 """Optimizers that quantize their state in blocks: those of bitsandbytes, and torchao's Adam in 8 and 4 bits.
 
-Blocks span the shards of several workers, so `whole_steps` steps unsharded parameters, with the bits of one process. No
+Blocks span the shards of several workers, so `unsharded_steps` steps whole parameters, with the bits of one process. No
 trial would tell that: these optimizers quantize only large parameters. Between steps the codes are sharded like their
 parameter, and every worker has the scales of all blocks.
 """

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.gathered import as_shards
@@ -34,8 +34,8 @@ class Recovery:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
-        self._snapshots = engine.rows.snapshots
+        self._shards = engine.shards
+        self._snapshots = engine.shards.snapshots
         self._is_installed = False  # no `_reshard` has been interrupted since the last that was complete
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
@@ -52,10 +52,10 @@ class Recovery:
             self._shards.note_first_batch()
         settled_for = engine.vacancy.members if engine.has_vacancy else self._shards.sharded_for
         if is_new_view or settled_for != self._loop.workers.ids:
-            engine.whole_weights.adopt_changes()
+            engine.unsharded_weights.adopt_changes()
             with as_shards():
                 self._reshard()
-            engine.whole_weights.after_restoring()
+            engine.unsharded_weights.after_restoring()
 
     def _reshard(self) -> None:
         """Restore the newest state that the members have together, resharded for their present number. Collective.
@@ -135,7 +135,7 @@ class Recovery:
         self._drop_interrupted_work()
         _, first_unit = self._engine.kept.units[0]
         groups = self._engine.collectives.carried_groups()
-        self._member.carrier.prepare(self._loop.workers.group, groups, first_unit.device)
+        self._member.collective_backend.prepare(self._loop.workers.group, groups, first_unit.device)
 
     def _drop_interrupted_work(self) -> None:
         """Drop the checks, gradient sums and snapshot in transit that a failure has interrupted.
@@ -158,7 +158,7 @@ class Recovery:
         """
         engine = self._engine
         workers = self._loop.workers
-        has_lost_receiver = not engine.whole_tensors.receivers <= {*workers.ids}
+        has_lost_receiver = not engine.unsharded_tensors.receivers <= {*workers.ids}
         is_stranded = engine.interruption.is_stranded or has_lost_receiver
         has_initial_state = self._snapshots.committed is not None and not self._shards.have_copies
         own_report = {

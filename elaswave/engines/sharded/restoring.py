@@ -8,8 +8,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from elaswave.core.carrier import gather_json
 from elaswave.core.checkpoints import writers_of
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.resharding import layout
@@ -55,14 +55,14 @@ class Restorer:
         self._engine = engine
         self._loop = engine.loop
         self._member = engine.member
-        self._shards = engine.rows
-        self._snapshots = engine.rows.snapshots
+        self._shards = engine.shards
+        self._snapshots = engine.shards.snapshots
         self._begins_later_training = engine.loop.workers.has_state
         self.equal_to_files: list[int] = []  # frozen parameters, as this worker's script has made them
 
     def offer_initial_state(self) -> None:
         """Let the state that the script has built serve as a snapshot, if this worker begins the training."""
-        if self._snapshots.committed is None and (self._loop.status.is_founder or self._begins_later_training):
+        if self._snapshots.committed is None and (self._loop.status.is_initial_worker or self._begins_later_training):
             self.equal_to_files = self._shards.frozen_weights.equal_to_files()
             self._snapshots.committed = self._initial_snapshot(self.equal_to_files)
 

@@ -100,7 +100,7 @@ class ScriptTensors:
         A variable of the script counts unless it is assigned anew.
         """
         engine = self._engine
-        kept = {place_in_memory(own_rows(tensor)) for tensor in engine.rows.tensors()}
+        kept = {place_in_memory(own_rows(tensor)) for tensor in engine.shards.tensors()}
         for holder in engine.loop.script.reachable_objects():
             if holder.path.endswith("._buffers"):  # part of a module's state
                 continue

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.engines.sharded.master_weights import Bucket
-from elaswave.engines.sharded.whole_tensors import Gather
+from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.script.loop.kind import Driver

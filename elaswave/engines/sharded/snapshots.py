@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.device import finish_reads
 from elaswave.base.log import worker_log
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.engines.sharded.resharding import grid_of_parts, layout, transfers_of

@@ -44,5 +44,5 @@ def patch_torch(engine: "ShardedEngine") -> None:
     torch_patches.draw_as_one()
     torch_patches.copy_locally()
     torch_patches.note_local_shards(engine.script_tensors.note_local)
-    torch_patches.replace_reductions(engine.whole_tensors)
-    torch_patches.replace_gathers(engine.whole_tensors)
+    torch_patches.replace_reductions(engine.unsharded_tensors)
+    torch_patches.replace_gathers(engine.unsharded_tensors)

@@ -63,7 +63,7 @@ def save_shards(
         checkpoints.of_script.note_saving(step)
         checkpoints.of_script.due_step = None
         if saver.has_part:
-            engine.whole_weights.adopt_changes()
+            engine.unsharded_weights.adopt_changes()
             with as_shards(), showing_masters(engine.kept.modules):
                 write_part = _copy_part(engine, folder, step, model, optimizers, others)
             saver.start_script_checkpoint(step, write_part, finish)
@@ -71,7 +71,7 @@ def save_shards(
             settle_saves(engine)
 
     saver.wait()
-    engine.whole_tensors.write_checkpoint(save)
+    engine.unsharded_tensors.write_checkpoint(save)
 
 
 def settle_saves(engine: "ShardedEngine") -> None:
@@ -93,7 +93,7 @@ def _copy_part(
     """Copy this worker's shard to the host, and return a function that writes it."""
     member = engine.member
     engine.kept.reshard()
-    digests = engine.rows.frozen_digests()
+    digests = engine.shards.frozen_digests()
     parameters = dict(model.named_parameters(remove_duplicate=False))
     frozen = {name: digests[parameter] for name, parameter in parameters.items() if parameter in digests}
     weights = _state_without(model, digests)
@@ -103,7 +103,7 @@ def _copy_part(
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
     manifest = member.checkpoints.manifest(member, step, 0, shapes)
     own_part = engine.grid.part_of(engine.kept.rank)
-    writers = writers_of(member, engine.rows.committed().cut)
+    writers = writers_of(member, engine.shards.committed().cut)
     part = checkpoint_part(state.unsharded, state.leaves, engine.grid, own_part, writers, manifest)
     return partial(write, part, {MASTER: packed(state.tensors)}, folder)
 
@@ -139,7 +139,7 @@ def load_shards(
 
     def check_frozen() -> None:
         if engine.loop.workers.has_state and engine.member.step == step:  # a later worker is checked when it joins
-            _check_frozen(folder, frozen, engine.rows.frozen_digests().get)
+            _check_frozen(folder, frozen, engine.shards.frozen_digests().get)
 
     return check_frozen
 

@@ -11,7 +11,7 @@ from types import CodeType
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.device import CPU
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
 from elaswave.engines.sharded.shards import buffer_bytes
 from elaswave.errors import Unrecoverable
@@ -65,7 +65,7 @@ class Swap:
         lacking = loop.workers.gather("comes to the batches of its step", loop.admission.lacks_values)
         loop.admission.pass_values(lacking)
         self._engine.share_unsharded(source=lacking.index(False), takes=loop.admission.lacks_values)
-        loop.gradients.is_proven = True
+        loop.gradients.is_determinism_checked = True
         self.is_under_way = False
 
     @property
@@ -104,7 +104,7 @@ class Swap:
         On an accelerator they don't, as they have no model yet. Model-parallel groups wait between two steps; see
         `vacancy`.
         """
-        rows = self._engine.rows
+        rows = self._engine.shards
         if self._member.device != CPU or self._engine.grid.partners > 1 or not rows.have_copies:
             return False
         return rows.committed().layout.size(0) >= SHARD_BYTES_MIN
@@ -122,7 +122,7 @@ class Swap:
             return False
         if member.client.newest_view.successor is not None:  # it comes only when all wait between two steps
             return False
-        return self._engine.rows.committed().step + 1 == self._step.number
+        return self._engine.shards.committed().step + 1 == self._step.number
 
     def patience_s(self) -> float:
         """Return how many seconds to wait for the view that has the standby."""
@@ -130,7 +130,7 @@ class Swap:
 
     def snapshot_sizes(self) -> list[int]:
         """Return the sizes in bytes of the buffers that a standby is about to need: for the last step and the next."""
-        snapshot = self._engine.rows.committed() if self._is_worthwhile else None
+        snapshot = self._engine.shards.committed() if self._is_worthwhile else None
         return 2 * [buffer_bytes(snapshot.leaves, snapshot.grid.shards)] if snapshot else []
 
     def admit_standbys(self) -> None:
@@ -141,7 +141,7 @@ class Swap:
         if size == len(loop.workers.ids):
             return
         assert member.view is not None
-        are_all_there = size == len(self._engine.rows.sharded_for) and member.view.main in ("", *loop.workers.ids)
+        are_all_there = size == len(self._engine.shards.sharded_for) and member.view.main in ("", *loop.workers.ids)
         if not all(gather_json(loop.workers.group, are_all_there and self._is_worthwhile)):
             return
         step = self._step

@@ -55,7 +55,7 @@ class Vacancy:
         if self.is_open:
             self._loop.waiting.end()
         self.plan = None
-        self._node_ids = {*self._engine.rows.snapshots.nodes()}
+        self._node_ids = {*self._engine.shards.snapshots.nodes()}
 
     def served_parts(self) -> ServedParts | None:
         """Return the parts of a checkpoint that this worker writes during a vacancy; None if there is no vacancy."""
@@ -99,8 +99,8 @@ class Vacancy:
         loop = self._loop
         engine = self._engine
         has_left_steps = loop.status.is_left or loop.status.is_ending or not loop.boundaries.is_one_ahead
-        if engine.rows.sharded_for and (
-            has_left_steps or engine.interruption.is_stranded or engine.whole_tensors.repeats
+        if engine.shards.sharded_for and (
+            has_left_steps or engine.interruption.is_stranded or engine.unsharded_tensors.repeats
         ):
             last_step = -1
         else:

@@ -326,7 +326,7 @@ class Accelerator(accelerate.Accelerator):
         """Return a model's state dict. With a sharded model only the main process gets the weights."""
         if self.__sharded is None:
             return super().get_state_dict(model, unwrap)
-        return self.__sharded.whole_weights(self.unwrap_model(model))
+        return self.__sharded.unsharded_weights(self.unwrap_model(model))
 
     def unscale_gradients(self, *args: Any, **more: Any) -> None:
         """Unscale the gradients if the step is complete, as a GradScaler accepts that only once in a step."""
@@ -361,7 +361,7 @@ class Accelerator(accelerate.Accelerator):
             self.__saves = self.__save_count.of_rank.saves
         final = checkpoints.final_folder(project, output_dir)
         if role.is_in_extra_batch:
-            role.pass_barrier()
+            role.end_main_tasks()
             return final
         staging = self.__stage_sharded_states(final)
         write = partial(self.__write_state, staging, *args, **more)
@@ -382,7 +382,7 @@ class Accelerator(accelerate.Accelerator):
             project.iteration += 1  # the number of the next automatically named folder
         self.__saves = self.__save_count.of_rank.saves = self.__saves + 1
         self.__next_number = project.iteration
-        role.pass_barrier()  # until here, a successor would need the staged files
+        role.end_main_tasks()  # until here, a successor would need the staged files
         if is_main and staging is not None:
             shutil.rmtree(staging.parent)
         return final

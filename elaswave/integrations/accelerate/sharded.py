@@ -213,7 +213,7 @@ class ShardedModels:
                 self._engines.append(ZeroEngine(model, self._job, self.sharding.zero, bf16=bool(self.sharding.bf16)))
             if not self.sharding.stays_whole:
                 prepare_exports(model, self._job)
-                self._gathers[model] = JointTask("get_state_dict", partial(_whole_weights, model))
+                self._gathers[model] = JointTask("get_state_dict", partial(_unsharded_weights, model))
         use_masters(optimizers)
         tell_of_own_steps(optimizers)
         for owner in (given for given in (*objects, *real.values()) if isinstance(given, nn.Module | Optimizer)):
@@ -263,19 +263,19 @@ class ShardedModels:
         optimizer.step = partial(_step_both, optimizer.step, scheduler, optimizer)
         return DeepSpeedSchedulerWrapper(scheduler, optimizer)
 
-    def whole_weights(self, model: nn.Module) -> dict[str, Any]:
+    def unsharded_weights(self, model: nn.Module) -> dict[str, Any]:
         """Return a model's unsharded weights. Only the main worker gets them if they have to be gathered."""
         if self.sharding.stays_whole:
             return _copied_weights(model)
         if model not in self._gathers:
-            return _whole_weights(model)
+            return _unsharded_weights(model)
         weights = dict[str, Any]()
-        main_tasks.do_jointly(self._gathers[model], lambda: weights.update(_whole_weights(model)))
+        main_tasks.do_jointly(self._gathers[model], lambda: weights.update(_unsharded_weights(model)))
         return weights
 
     def save(self, folder: Path, models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]) -> None:
         """Write the models and optimizers to a folder, by shard or unsharded. All workers must call this."""
-        cast(Any, loop_of(self._job).engine).whole_weights.adopt_changes()
+        cast(Any, loop_of(self._job).engine).unsharded_weights.adopt_changes()
         for name, model, owners in _files_of(models, optimizers):
             if self.sharding.sharded_checkpoints:
                 save_by_shard(folder / name, model, owners)
@@ -314,7 +314,7 @@ class ShardedModels:
                 engine.gradient_norm = self.gradient_norm
 
 
-def _whole_weights(model: nn.Module) -> dict[str, Any]:
+def _unsharded_weights(model: nn.Module) -> dict[str, Any]:
     """Gather a model's unsharded weights on the host. Tied weights become one tensor, which is saved once."""
     weights = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
     wholes = dict[nn.Parameter, Any]()

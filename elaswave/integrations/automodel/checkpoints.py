@@ -53,13 +53,13 @@ def resumes_elastic_run(config: Any) -> bool:
 
 
 @torch.no_grad()
-def _take_adapter(model: torch.nn.Module, whole_weights: dict[str, torch.Tensor], **_: Any) -> None:
+def _take_adapter(model: torch.nn.Module, unsharded_weights: dict[str, torch.Tensor], **_: Any) -> None:
     """Load an adapter's unsharded weights, of which each worker copies its local shard.
 
     torch can't distribute experts among groups that don't divide them.
     """
     for name, parameter in model.named_parameters():
-        if (whole := whole_weights.get(canonical_parameter_fqn(name))) is not None:
+        if (whole := unsharded_weights.get(canonical_parameter_fqn(name))) is not None:
             parameter.copy_(whole)
 
 

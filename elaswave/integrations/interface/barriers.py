@@ -61,11 +61,11 @@ class Barriers:
         elif self._meets_real_ranks():
             pass
         elif self._world.is_in_real_batch:
-            self._role.pass_barrier()
+            self._role.end_main_tasks()
             self.wait_for_workers()
         elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
             self._role.claim_main_task()
-            self._role.pass_barrier()
+            self._role.end_main_tasks()
             self.wait_for_workers()
         else:
             loop.files.on_main(self._barrier)
@@ -95,7 +95,7 @@ class Barriers:
         if self._world.imitated is not None:
             self._world.imitated.gather("barrier", None)
             return True
-        self._role.pass_barrier()
+        self._role.end_main_tasks()
         is_before = self._world.loop is None and self._world.stay is None
         if is_before and hidden_variables and self._world.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)

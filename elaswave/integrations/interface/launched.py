@@ -100,7 +100,7 @@ def hide_launcher() -> None:
     if not has_launcher() or is_launcher_hidden():
         return
     marks.note_elastic()
-    arrival.seal_if_successor()
+    arrival.sandbox_if_successor()
     successor.setup.is_explicit |= elasticity_of({}, os.environ).script_state is ScriptState.EXPLICIT
     device_index = hide_other_gpus()
     hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
@@ -167,7 +167,7 @@ def check_launcher() -> None:
 
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
-    role.pass_barrier()
+    role.end_main_tasks()
     if _held_job is not None and has_launcher() and not _held_job._has_begun:
         return _take_unused_job(_held_job, seed)
     if _held_job is not None and _held_job.member.is_in_job:
@@ -318,7 +318,7 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     A framework's barrier would be blocked by a lost process, and a new one would wait alone. Here the lock of a file
     decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
     """
-    role.pass_barrier()
+    role.end_main_tasks()
     run = current_run_folder()
     number = next(_preparation_numbers)
     if run is None:
@@ -327,7 +327,7 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     lock_path = run / PREPARED_FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
     lock_path.parent.mkdir(exist_ok=True)
     begun = lock_path.with_name(f"begun-{lock_path.name}")  # the lock's own file exists before anyone holds the lock
-    if arrival.is_spare():  # it is sealed, and could not do the work for the others
+    if arrival.is_spare():  # it is sandboxed, and could not do the work for the others
         arrival.wait_for_first_step()
     if is_worker() and hidden_variables.get("GROUP_RANK") == "0":
         _let_main_go_first(begun, run)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from elaswave.core.stay import current_stay
 from elaswave.job import Job
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.loop.engine import LoopEngine
@@ -74,7 +74,7 @@ class Role:
     @property
     def is_sandboxed(self) -> bool:
         """Whether this process is in the write sandbox: a standby or a replay must have no effect outside of it."""
-        return seal.is_sealed()
+        return write_sandbox.is_sandboxed()
 
     def is_script_asking(self) -> bool:
         """Return whether the script, and not a framework, has asked the question that is being answered."""
@@ -124,12 +124,12 @@ class Role:
         """
         main_tasks.pass_point(name)
 
-    def pass_barrier(self) -> None:
+    def end_main_tasks(self) -> None:
         """Note a place in the script that all workers pass, and that ends the main worker's tasks before it.
 
         This doesn't wait.
         """
-        main_tasks.pass_barrier()
+        main_tasks.end_tasks()
 
     @contextmanager
     def working_alone(self, *, as_main: bool = False) -> Iterator[None]:

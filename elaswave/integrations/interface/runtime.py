@@ -158,7 +158,7 @@ class Runtime:
         """
         loop = self._loop
         if not loop.engine.computes_alone:  # a first step may be offered again, with new workers
-            return loop.status.has_founded and not loop.replay.has_replayed
+            return loop.status.was_initial_worker and not loop.replay.has_replayed
         is_first_step = self._member.step == loop.cursor.steps_before + loop.request.after
         return loop.is_in_step and is_first_step and not loop.is_catching_up
 
@@ -452,7 +452,7 @@ class ShardedRuntime(Runtime):
 
     def write_together(self, write: Callable[[], None]) -> None:
         """Write a checkpoint on all workers. `write` must call `confirm_workers` before it publishes the files."""
-        self._engine.whole_tensors.write_checkpoint(write)
+        self._engine.unsharded_tensors.write_checkpoint(write)
 
     def confirm_workers(self) -> None:
         """Raise PeerLost if a worker has failed. A barrier doesn't tell, as it lets all pass after a failure."""

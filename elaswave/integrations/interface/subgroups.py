@@ -60,4 +60,6 @@ class Subgroups:
             return
         if not (loop.ranks.are_several or loop.replay.is_on):
             raise NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
-        loop.ranks.obstacle = loop.ranks.obstacle or NotElastic("dist.new_group", largest, *NEEDS_REAL_RANKS)
+        loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or NotElastic(
+            "dist.new_group", largest, *NEEDS_REAL_RANKS
+        )

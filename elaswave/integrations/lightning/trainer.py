@@ -129,7 +129,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.__evaluation = ExitStack()
         self.by_ranks = ValidationByRanks(is_sharded=self.is_sharded)
         self.__prediction: DividedPrediction | None = None
-        role.pass_barrier()
+        role.end_main_tasks()
         update_role()
 
     @property
@@ -276,7 +276,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             update_role()
         with self.__rows.awaited():
             type(connector).log_metrics(connector, *args, **more)
-        role.pass_barrier()
+        role.end_main_tasks()
 
     def setup(self, trainer: Any) -> None:
         """Adopt a checkpoint's world size, step size and tracker runs, and then set up the Trainer.
@@ -333,7 +333,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if name == "Trainer.save_checkpoint" and launched.unedited_script and not self.__saves_without_barrier:
             world.barriers.meet()
         elif name and not is_script_calling():
-            role.pass_barrier()
+            role.end_main_tasks()
         else:
             super().barrier(name, *args, **more)
         if name == "run-stage" and self.__is_fitting:

@@ -29,7 +29,7 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gpu
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
@@ -191,7 +191,7 @@ def _store_for_node(weight: torch.Tensor) -> torch.Tensor:
 
     The file is named by its content, so that the processes of a node share it.
     """
-    with seal.outside_of_sandbox():
+    with write_sandbox.outside_of_sandbox():
         path = _folder_of_node() / hashlib.sha256(bytes_of(weight).numpy().data).hexdigest()
         if not path.exists():
             write_file(path, partial(write_bytes, weight), overwrites=False)
@@ -201,7 +201,7 @@ def _store_for_node(weight: torch.Tensor) -> torch.Tensor:
 @cache
 def _folder_of_node() -> Path:
     job = hashlib.sha256(os.fsencode(current_run_folder() or "")).hexdigest()[:12]
-    return seal.shared_folder(f"weights-{job}")
+    return write_sandbox.shared_folder(f"weights-{job}")
 
 
 def check_model_releases(model: nn.Module) -> None:

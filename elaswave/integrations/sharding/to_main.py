@@ -30,7 +30,7 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
         engine.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))
         return whole
 
-    return engine.whole_tensors.gather(attempt) if _has_plain_rows(shards) else shards.full_tensor()
+    return engine.unsharded_tensors.gather(attempt) if _has_plain_rows(shards) else shards.full_tensor()
 
 
 def _has_plain_rows(tensor: DTensor) -> bool:

@@ -124,7 +124,7 @@ class ZeroEngine:
             raise ValueError("only ZeRO-3 has weights to consolidate; use the model's state_dict()")
         self._use_weights_on_main(use, with_frozen=with_frozen)
         loop: Any = loop_of(self._job())
-        loop.engine.whole_tensors.receivers.add(loop.status.main_id)
+        loop.engine.unsharded_tensors.receivers.add(loop.status.main_id)
 
     def save_16bit_model(
         self, save_dir: str, save_filename: str = "pytorch_model.bin", exclude_frozen_parameters: bool = False

@@ -83,9 +83,9 @@ class Checkpoints:
                 self._runtime.confirm_owner()
                 mark_as_being_written(folder)
             self.update_role()
-            role.pass_barrier()
+            role.end_main_tasks()
             self.trainer.save_model(str(folder), _internal_call=True)
-        role.pass_barrier()
+        role.end_main_tasks()
         world.wait_for_workers()
         leave_if_abandoned(self.job)
         return is_main or files is not None

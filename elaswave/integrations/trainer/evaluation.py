@@ -19,7 +19,7 @@ from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
 from elaswave.integrations.trainer.evaluation_data import RoundLoader
-from elaswave.integrations.trainer.generation import whole_weights
+from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.loaders import EvaluationLoader
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.integrations.trainer.steps import StepAbandoned
@@ -70,7 +70,7 @@ def _evaluate(
 
     def evaluate_together() -> list[Any]:
         nonlocal output
-        weights = partial(whole_weights, trainer, job) if generation else nullcontext
+        weights = partial(unsharded_weights, trainer, job) if generation else nullcontext
         with ExitStack() as stack:
             if generation and (servers := generation.find_servers()) is not None:
                 stack.enter_context(servers.serving(job))

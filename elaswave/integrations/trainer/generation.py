@@ -84,7 +84,7 @@ def _is_gathered_by_script(model: nn.Module) -> bool:
 
 
 @contextmanager
-def whole_weights(trainer: Any, job: Job) -> Iterator[None]:
+def unsharded_weights(trainer: Any, job: Job) -> Iterator[None]:
     """Gather the unsharded weights of a trainer's models, so that forward passes here need no other worker.
 
     All workers must enter this context together.

@@ -174,7 +174,7 @@ class StockStep:
         role.claim_main_task(do_all_wait=False)
         self._update_role()
         control = self._trainer.callback_handler.on_step_end(*arguments)
-        role.pass_barrier()
+        role.end_main_tasks()
         leave_if_abandoned(self._job)
         return control
 

@@ -23,7 +23,7 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer import sampling
 from elaswave.integrations.trainer.attributes import overrides, replaced
-from elaswave.integrations.trainer.generation import whole_weights
+from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
 from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, has_substep_hook
@@ -154,7 +154,7 @@ class Rollouts(TrainerSteps):
         self.schedule = schedule
         self._servers = servers_of(trainer)
         self._table = dict[str, Any]()
-        self._whole_weights = ExitStack()  # of a sharded model, while a batch generates
+        self._unsharded_weights = ExitStack()  # of a sharded model, while a batch generates
 
     @contextmanager
     def training(self) -> Iterator[None]:
@@ -198,7 +198,7 @@ class Rollouts(TrainerSteps):
         """
         trainer = self._trainer
         if self._servers is not None and self._generates_in(step):
-            with whole_weights(trainer, self._job):
+            with unsharded_weights(trainer, self._job):
                 self._servers.update_weights_for_all(self._job)
         if hasattr(trainer, "_last_loaded_step"):
             trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
@@ -217,8 +217,12 @@ class Rollouts(TrainerSteps):
             if self._runtime.skip_replayed_batch():  # a reward function, too, may ask a server
                 continue
             self._table = {}
-            with suppress(StepAbandoned), self._whole_weights, world.alone():  # the job notices a failure afterwards
-                self._whole_weights.enter_context(whole_weights(trainer, self._job))
+            with (
+                suppress(StepAbandoned),
+                self._unsharded_weights,
+                world.alone(),
+            ):  # the job notices a failure afterwards
+                self._unsharded_weights.enter_context(unsharded_weights(trainer, self._job))
                 completions, tokens = self._compute_rollout(model, step, inputs)
                 metrics = take_metrics(metric_lists(trainer))
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
@@ -352,7 +356,7 @@ class ScoredRollouts(Rollouts):
         if self.schedule.repeats > 1 and not use.steps_before:  # in a smaller job, a later batch may come here first
             self._runtime.seed_as_batch(step, use.first_batch - step.batches.start)
         rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved_rollouts)
-        self._whole_weights.close()  # the passes that follow are the same on all workers
+        self._unsharded_weights.close()  # the passes that follow are the same on all workers
         once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts
         trainer._step = use.micro_step
         if "num_items_in_batch" in rollout["inputs"] and getattr(trainer, "loss_type", None) in PER_TOKEN_LOSSES:

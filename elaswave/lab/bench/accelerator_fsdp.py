@@ -67,7 +67,7 @@ def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
         job.keep(model, optimizer)
         loader = DataLoader(TensorDataset(torch.arange(workers * BATCHES)))
         for step in job.steps(loader, batches_per_step=workers * BATCHES, steps=STEPS):
-            is_formed = workers == 1 or job.member.carrier.used is not Collectives.LINKS
+            is_formed = workers == 1 or job.member.collective_backend.used is not Collectives.LINKS
             yield is_formed and step.number.bit_count() > 1  # in the others a batch is computed twice
             _train_step(model, optimizer, x, step)
 

@@ -408,7 +408,7 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
         while len(client.newest_view.members) < workers:
             client.wait_view(client.newest_view.epoch, deadline)
         is_short_of_workers = kind in STRAINS and len(loop_of(job).workers.ids) < workers
-        if is_short_of_workers or (workers > 1 and job.member.carrier.used is Collectives.LINKS):
+        if is_short_of_workers or (workers > 1 and job.member.collective_backend.used is Collectives.LINKS):
             time.sleep(FORMS_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)

@@ -58,7 +58,7 @@ def _due(job: Job, strains: Iterable[str], workers: int) -> str:
     """
     if this_worker.is_replaying or len(loop_of(job).workers.ids) < workers:
         return ""
-    if job.member.carrier.used is Collectives.LINKS:
+    if job.member.collective_backend.used is Collectives.LINKS:
         return ""
     return next((strain for strain in strains if not Path(strain).exists()), "")
 

@@ -1,6 +1,6 @@
 """Lets this process be the first of any number of workers: all others answer what it says itself.
 
-The product's member, engines, carrier and process groups run as they are. Replaced are the node, the sockets, and the
+The product's member, engines, backend and process groups run as they are. Replaced are the node, the sockets, and the
 kernels of Triton.
 """
 
@@ -16,7 +16,7 @@ import torch
 from elaswave.base import device, topology
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
-from elaswave.core import carrier, joining
+from elaswave.core import collective_backend, joining
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.errors import BenchError
@@ -213,7 +213,7 @@ def _form_process_groups_at_once() -> None:
     replace(torch_group, "_problem", lambda *_: "")
     replace(torch_group.TorchGroup, "__init__", form)
     replace(torch_group.TorchGroup, "_connect", lambda process_group: [process_group.size] * process_group.size)
-    replace(carrier, "PROVED_STEPS", 0)  # recorded tensors have no values to compare
+    replace(collective_backend, "PROVED_STEPS", 0)  # recorded tensors have no values to compare
     replace(guard.Guard, "start", lambda _: None)
 
 

@@ -26,7 +26,7 @@ from elaswave.base.log import agent_log
 from elaswave.base.patches import Patch
 from elaswave.base.topology import View
 from elaswave.errors import Fenced, LaunchError
-from elaswave.launch import seal, spot
+from elaswave.launch import spot, write_sandbox
 from elaswave.launch.agent.failure_lines import FailureLines
 from elaswave.launch.agent.join_lines import join_line
 from elaswave.launch.agent.local_ranks import Rank
@@ -118,7 +118,7 @@ class ElasticAgent(LocalElasticAgent):
         service = self._pcontext.workers.ranks.service
         view = service.view
         if view is not None and (view.finished or all(member.node_id == service.node_id for member in view.members)):
-            seal.remove_history(folder)
+            write_sandbox.remove_history(folder)
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         """Start the node's first workers as `WorkerProcess`es, and begin to supervise them; return pids by rank."""

@@ -17,7 +17,7 @@ from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.agent.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.agent.worker_process import Program, WorkerProcess
 from elaswave.launch.mailbox import Mailbox
@@ -120,7 +120,7 @@ class LocalRanks:
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
         # A script may refuse a folder that has the files of its setup, and no checkpoint.
-        files = {seal.PRESENT_VARIABLE: "1"} if rank.failed_setups == SETUPS_WITH_HIDDEN_FILES else {}
+        files = {write_sandbox.PRESENT_VARIABLE: "1"} if rank.failed_setups == SETUPS_WITH_HIDDEN_FILES else {}
         try:
             process = self.start_process(rank, rank.successor_variables | files, destination)
         except OSError as error:

@@ -17,7 +17,7 @@ from elaswave.base.log import agent_log
 from elaswave.base.processes import describe_exit
 from elaswave.control.protocol.messages import Failed
 from elaswave.errors import LaunchError
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
 from elaswave.launch.agent.output import WaitNotice
 from elaswave.launch.agent.script_errors import ScriptErrors
@@ -62,8 +62,8 @@ class LocalWorkers:
         messages for a job that waits for workers.
         """
         self.ranks = LocalRanks(context, program, service)
-        if not seal.is_available() and not os.environ.get(OWN_PROCESSES):
-            agent_log.error("there is no standby, as %s", seal.UNAVAILABLE)
+        if not write_sandbox.is_available() and not os.environ.get(OWN_PROCESSES):
+            agent_log.error("there is no standby, as %s", write_sandbox.UNAVAILABLE)
             spares = 0
         self.spares = Spares(self.ranks, spares, max_restarts)
         self.rounds = RoundRunner(self.ranks, self.spares, program.script, max_restarts, self._begin_attempt)
@@ -395,7 +395,7 @@ class LocalWorkers:
         self.spares.close()
         self.ranks.logs.stop()
         self._program.close()
-        seal.remove_abandoned_folders()
+        write_sandbox.remove_abandoned_folders()
 
 
 def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:

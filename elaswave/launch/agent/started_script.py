@@ -382,7 +382,7 @@ def run(words: Sequence[str]) -> None:
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     _print_whole_lines()
     stacks.print_at_crash()
-    arrival.seal_if_late()
+    arrival.sandbox_if_late()
     trial.install(words)
     main = ModuleType("__main__")
     sys.modules["__main__"] = main

@@ -20,7 +20,7 @@ from elaswave.base.gpus import NODE_GPUS, GpuListing
 from elaswave.base.linux import require_memfd
 from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import kill_session
-from elaswave.launch import bootstrap, seal
+from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import copies, started_script
 from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.agent.started_script import PYTHON, StartedScript
@@ -177,7 +177,7 @@ class WorkerProcess(SubprocessHandler):
         self.proc.wait()
         self.mailbox.close()
         self.marks.record()
-        seal.remove_abandoned_folders()
+        write_sandbox.remove_abandoned_folders()
         for file in (self._stdout, self._stderr):
             if file is not None:
                 file.close()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import DeadlineExceeded
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, elasticity_of
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
@@ -19,7 +19,7 @@ ALL_RESTART = "ELASWAVE_ALL_RESTART"  # 1: the processes before this one had a p
 POLL_S = 0.05
 
 hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
-_arrived_pid = 0  # the process that has called `seal_if_late`
+_arrived_pid = 0  # the process that has called `sandbox_if_late`
 
 
 def is_spare() -> bool:
@@ -70,13 +70,13 @@ def starts_as_main() -> bool:
     return successor.is_successor() or (is_first_rank and not is_late())
 
 
-def seal_if_successor() -> None:
+def sandbox_if_successor() -> None:
     """Put the main worker's successor into the write sandbox, before it is told that it is the main worker.
 
     A supervisor or a shell script starts it outside of the sandbox. Any other process only turns the file history on.
     """
     if successor.is_successor() and _arrived_pid != os.getpid():
-        seal_if_late()
+        sandbox_if_late()
     else:
         _watch_files()
 
@@ -87,7 +87,7 @@ def _watch_files() -> None:
     Scripts whose processes all restart together don't get it.
     """
     if is_worker() and not _starts_anew() and (folder := first_folder()) is not None:
-        seal.file_history.watch(folder, job_paths())
+        write_sandbox.file_history.watch(folder, job_paths())
 
 
 def _starts_anew() -> bool:
@@ -102,7 +102,7 @@ def job_paths() -> list[str]:
     return [str(path) for path in paths if path]
 
 
-def seal_if_late() -> None:
+def sandbox_if_late() -> None:
     """Put this process into the write sandbox if it comes late, and turn the file history on.
 
     Call this before the script's first line. A script that keeps its own processes gets neither: it starts anew, as a
@@ -114,13 +114,13 @@ def seal_if_late() -> None:
     _watch_files()
     if is_worker() and not _starts_anew() and is_late():
         folder = first_folder()
-        seal.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
+        write_sandbox.begin(job_paths(), folder and folder / BEGAN_FILE, _first_step_timeout_s())
 
 
 def take_over() -> None:
     """Leave the write sandbox if this spare has got its rank before the first step: it is then an initial worker."""
     if not has_begun(first_folder()) and not this_worker.is_replaying:
-        seal.end()
+        write_sandbox.end()
 
 
 def _first_step_timeout_s() -> float:
@@ -135,7 +135,7 @@ def wait_for_first_step() -> None:
     They may not expect another process to do so. Ends this process if they take too long.
     """
     folder = first_folder()
-    if folder is None or has_begun(folder) or not seal.is_sealed():
+    if folder is None or has_begun(folder) or not write_sandbox.is_sandboxed():
         return
     deadline = Deadline(_first_step_timeout_s())
     while not has_begun(folder):

@@ -20,7 +20,7 @@ from elaswave import errors
 from elaswave.base import outages
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
-from elaswave.launch import bootstrap, mailbox, seal
+from elaswave.launch import bootstrap, mailbox, write_sandbox
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.worker.refusal_text import refusal_text
 
@@ -116,7 +116,7 @@ def _reporting_hook(
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """Give the training a last chance to save, report the error, and exit with its status if it has one."""
-        seal.show_output()
+        write_sandbox.show_output()
         error = _blamed_on_collective(_blamed_on_sums(error))
         # torch's process groups collect what hooks print, and lose it when one exits
         stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr

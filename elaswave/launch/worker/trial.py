@@ -22,7 +22,7 @@ from typing import Any
 from elaswave.base.clock import SYSTEM
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
@@ -93,7 +93,7 @@ class Probe:
         """Record the optimizer's last update, stop if the trial ends here, and sample the weights for the next."""
         from elaswave.launch.worker.fingerprints import is_empty_step, local_shard, parameters_of
 
-        if self._torch.compiler.is_compiling() or seal.is_sealed():
+        if self._torch.compiler.is_compiling() or write_sandbox.is_sandboxed():
             return
         parameters = [parameter for parameter in parameters_of(optimizer) if parameter.requires_grad]
         calls = self._last_calls.setdefault(optimizer, {})
@@ -177,7 +177,7 @@ def install(words: Sequence[str]) -> None:
         trial_files.enter_sandbox()
         return
     TRIAL_PROBE.check()
-    seal.watch_safetensors()
+    write_sandbox.watch_safetensors()
     fields = json.loads(os.environ[PLAN_VARIABLE])
     kill = fields.pop("kill")
     plan = TrialPlan(**fields, kill=Kill(**kill) if kill else None)

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from elaswave.base.kernels import library
-from elaswave.launch import seal
-from elaswave.launch.seal.process import FOLDER_VARIABLE
+from elaswave.launch import write_sandbox
+from elaswave.launch.write_sandbox.process import FOLDER_VARIABLE
 
 TENSORS = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\x00{4}\{"', re.DOTALL)
 """The beginning of a file of `torch.save`, which distributed checkpoints use too, or of safetensors."""
@@ -43,7 +43,7 @@ class CheckpointWatch:
         for _, path, _ in sorted(self._seen - seen, reverse=True):
             with suppress(OSError), open(path, "rb") as file:
                 if TENSORS.match(file.read(HEADER_BYTES)):
-                    return str(seal.original_of(path))
+                    return str(write_sandbox.original_of(path))
         return ""
 
     def _files(self) -> set[tuple[int, str, int]]:

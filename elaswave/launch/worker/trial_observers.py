@@ -21,7 +21,7 @@ from typing import Any
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.patches import Patch
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.launch.worker.successor import FRAMEWORKS
 
@@ -83,7 +83,7 @@ class Recorder:
 
         Values that are no single number are skipped. `details` are further fields of `Observation`.
         """
-        if seal.is_sealed():
+        if write_sandbox.is_sandboxed():
             return
         try:
             number = float(value)

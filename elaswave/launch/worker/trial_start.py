@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from elaswave.base.patches import Patch
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.launch.worker.trial_site import report
 
@@ -72,7 +72,7 @@ def install(plan: dict[str, Any]) -> None:
             module.autograd.backward = train
             register_optimizer_step_pre_hook(train)
 
-    seal.watch_safetensors()
+    write_sandbox.watch_safetensors()
     AfterImport(["torch", LAUNCHER], patch).begin()
 
 

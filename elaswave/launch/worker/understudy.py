@@ -22,7 +22,7 @@ from elaswave.base import background_writes
 from elaswave.base.clock import Deadline
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.log import worker_log
-from elaswave.launch import bootstrap, seal
+from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
@@ -115,7 +115,7 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
     with contextlib.suppress(OSError):
         if any(path.read_text() for path in Path("/proc/self/task").glob("*/children")):
             return "it has processes of its own, which a fork would lack"
-    if seal.has_temporary_files():
+    if write_sandbox.has_temporary_files():
         return "it has temporary files, which it would change or remove under a fork"
     if (size := sum(size for _, size in shared)) > SHARED_BYTES_MAX:
         return f"it shares {size >> 20} MB of memory, which a fork would change, too"
@@ -137,7 +137,7 @@ def _shared_memory() -> list[tuple[int, int]]:
     ranges = list[tuple[int, int]]()
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, permissions, *_ = line.split()
-        if permissions == "rw-s" and seal.original_of(line) is None:  # a stand-in gives way to the real file
+        if permissions == "rw-s" and write_sandbox.original_of(line) is None:  # a stand-in gives way to the real file
             start, stop = (int(address, 16) for address in addresses.split("-"))
             ranges.append((start, stop - start))
     return ranges
@@ -145,7 +145,7 @@ def _shared_memory() -> list[tuple[int, int]]:
 
 def _file_positions() -> dict[int, int]:
     """Return the position of each open regular file by descriptor, so that a fork can reopen the files there."""
-    files = [descriptor for descriptor, status in seal.open_descriptors() if stat.S_ISREG(status.st_mode)]
+    files = [descriptor for descriptor, status in write_sandbox.open_descriptors() if stat.S_ISREG(status.st_mode)]
     return {descriptor: os.lseek(descriptor, 0, os.SEEK_CUR) for descriptor in files}
 
 
@@ -157,19 +157,19 @@ def _separate_from_original(
     `positions` has the files' positions by descriptor, and `contents` the shared memory by address, both from before
     the fork. Only `agent_connection` stays connected.
     """
-    for descriptor, status in seal.open_descriptors():
+    for descriptor, status in write_sandbox.open_descriptors():
         if descriptor in positions:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             with contextlib.suppress(OSError):
                 reopened = os.open(f"/proc/self/fd/{descriptor}", flags)
                 os.lseek(reopened, positions[descriptor], os.SEEK_SET)
-                seal.replace_descriptor(descriptor, reopened)
+                write_sandbox.replace_descriptor(descriptor, reopened)
         elif (
             stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
         ) and descriptor != agent_connection.fileno():
             stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
             peer.close()
-            seal.replace_descriptor(descriptor, stand_in.detach())
+            write_sandbox.replace_descriptor(descriptor, stand_in.detach())
     map_memory = ctypes.CDLL(None).mmap
     map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     for start, content in contents.items():
@@ -196,5 +196,5 @@ def _be_adopted(agent_connection: socket.socket) -> None:
     os.setsid()
     bootstrap.die_with_parent(agent)
     os.environ.update({**request, arrival.SPARE: "1", bootstrap.WORKER_PID: str(os.getpid())})
-    seal.begin_copy(stdout, stderr)
+    write_sandbox.begin_copy(stdout, stderr)
     send_message(agent_connection, {"pid": os.getpid()})

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.clock import Deadline
 from elaswave.config import Denormals
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
@@ -489,7 +489,7 @@ class Admission:
             loop.verification.reference = reference
             loop.inspector.causes = causes
             referee.join(state, is_late=is_late)
-            loop.gradients.is_proven |= is_late and loop.engine.computes_alone and referee.checks_newcomers
+            loop.gradients.is_determinism_checked |= is_late and loop.engine.computes_alone and referee.checks_newcomers
 
 
 def _is_dense(value: object) -> bool:

@@ -143,7 +143,11 @@ class BatchCollectives:
         is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
         lacks_workers = len(loop.workers.ids) != self.size * loop.assignment.partners
         return (
-            self._has_guessed_wrong and self._batch is not None and is_first and lacks_workers and not loop.must_prove
+            self._has_guessed_wrong
+            and self._batch is not None
+            and is_first
+            and lacks_workers
+            and not loop.must_check_determinism
         )
 
     def cut_short(self) -> bool:

@@ -340,10 +340,10 @@ class Boundaries:
             if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
-            if obstacle := loop.ranks.steering.obstacle:
+            if obstacle := loop.ranks.steering.why_unshrinkable:
                 loop.ranks.takeover.collect()
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
-            goes_on = loop.ranks.sharded.are_awaited and loop.ranks.obstacle is None
+            goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
             if (goes_on or loop.ranks.takeover.awaits_ranks) and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
             loop.ranks.takeover.awaits_ranks = False
@@ -368,7 +368,7 @@ class Boundaries:
             return ""
         if loop.kind.driver is Driver.FRAMEWORK and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
-        is_steered = loop.ranks.takeover.is_on and loop.ranks.steering.obstacle
+        is_steered = loop.ranks.takeover.is_on and loop.ranks.steering.why_unshrinkable
         return "the script may sum the variables of all ranks next" if is_steered else ""
 
     @property

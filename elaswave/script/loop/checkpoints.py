@@ -121,7 +121,7 @@ def start_training(loop: "Loop") -> int:
         is_reviewed=loop.rechecks.referee.going_back.search is not None,
     )
     check_step_size(loop)
-    loop.status.is_founder = True
+    loop.status.is_initial_worker = True
     if "seed" not in training.model_fields_set and loop.cursor.script_seed < SCRIPT_SEED_LIMIT:
         loop.move_to(loop.member.step, seed=key_of(training.seed, loop.cursor.script_seed))
     if loop.checkpoint_state is None:

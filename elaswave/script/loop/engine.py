@@ -316,7 +316,7 @@ class LoopEngine(Engine):
     def adopt_layout(self, layout: Any) -> None:
         """Follow the `layout` of the members with the state."""
 
-    def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
+    def initial_members(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
         """Return the initial workers, which begin a job with their own state. The other members receive it."""
         return worker_ids[:1]
 
@@ -355,7 +355,7 @@ class LoopEngine(Engine):
         raise error_after_saving(self.member, why, caveat=caveat)
 
     def carried_groups(self) -> list[Group]:
-        """Return the groups for which the collective backend (`carrier`) forms process groups."""
+        """Return the groups for which the collective backend forms process groups."""
         return [self.loop.workers.group]
 
     @property

@@ -149,7 +149,7 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
         )
         raise ConfigError("job.share", "before job.steps" if loop.status.index < 0 else "after the job's end", why)
     loop.close_left_step()
-    main_tasks.pass_barrier()
+    main_tasks.end_tasks()
     loop.status.num_evaluations += 1
 
     def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:

@@ -1,4 +1,4 @@
-"""The gradient sums of the objects that a script keeps, and the determinism check ("proof") of a batch.
+"""The gradient sums of the objects that a script keeps, and the determinism check of a batch.
 
 That check computes a batch twice, and compares the bits of its gradients.
 """
@@ -31,8 +31,8 @@ class Gradients:
     """Gradient sums over the steps of a job, for the parameters of kept objects.
 
     Attributes:
-        is_proven: a batch that was computed twice has given the same gradients.
-        is_first_of_proof: the script computes the batch of that determinism check for the first time.
+        is_determinism_checked: a batch that was computed twice has given the same gradients.
+        is_first_of_two: the script computes the batch of that determinism check for the first time.
         carried_values: paths of the script's values that this batch has changed again the second time.
     """
 
@@ -40,9 +40,9 @@ class Gradients:
         self._kept = kept
         self._numerics = numerics
         self._is_narrowed = False
-        self.is_noisy = False  # a proof has failed on a device, here or on another worker
-        self.is_proven = False
-        self.is_first_of_proof = False
+        self.is_noisy = False  # a check has failed on a device, here or on another worker
+        self.is_determinism_checked = False
+        self.is_first_of_two = False
         self.carried_values: Sequence[str] = ()
         self._sums: Sums | None = None
         self._scales: dict[int, int] = {}
@@ -173,7 +173,7 @@ class Gradients:
         for parameter in self._sums.parameters:
             parameter.grad = None
 
-    # -- the proof that a batch repeats its bits -------------------------------------------------------------------
+    # -- the check that a batch repeats its bits -------------------------------------------------------------------
 
     def record_flow(self, place_in_script: Callable[[], str]) -> AbstractContextManager[None] | None:
         """Return a context that records the operations of one of the determinism check's two computations.
@@ -187,14 +187,14 @@ class Gradients:
         return self._flows[-1].recording()
 
     def tolerate_noise(self) -> None:
-        """Accept that the determinism check's two computations may differ, in place of `check_proof`.
+        """Accept that the determinism check's two computations may differ, in place of `refuse_if_nondeterministic`.
 
         Raises ConfigError only if both were recorded, and state from outside of the batch has made them differ.
         """
         is_recorded = len(self._flows) == 2 and self._second_digests is not None
         entry = find_carried_state(*self._flows) if is_recorded else ""
         self.is_noisy = True
-        self.forget_proof()
+        self.forget_determinism_check()
         if entry:
             reason = (
                 "gets other inputs when the same batch is computed twice, so results would depend on which worker "
@@ -209,21 +209,21 @@ class Gradients:
         self._second_digests = None
         self.discard()
 
-    def prove(self, *, defers: bool = False) -> None:
+    def compare_computations(self, *, defers: bool = False) -> None:
         """Compare a batch's gradients with those of its first computation, if there was one.
 
-        If it `defers`, or on a device, only the digests are taken, and a later `check_proof` compares them.
+        If it `defers`, or on a device, only the digests are taken, and `refuse_if_nondeterministic` compares them.
         """
         if self._first_digests is None or self._second_digests is not None:
             return
         assert self._sums is not None
         self._second_digests = _digests(self._sums.parameters)
-        self.is_proven = True
+        self.is_determinism_checked = True
         if not (defers or self.pending_reads()):
-            self.check_proof()
+            self.refuse_if_nondeterministic()
 
     @property
-    def has_failed_proof(self) -> bool:
+    def has_failed_determinism_check(self) -> bool:
         """Whether the determinism check has computed a batch twice, and got different gradients."""
         return (
             self._first_digests is not None
@@ -231,7 +231,7 @@ class Gradients:
             and self._first_digests.results() != self._second_digests.results()
         )
 
-    def forget_proof(self) -> None:
+    def forget_determinism_check(self) -> None:
         """Drop the digests and recordings of the determinism check, without comparing them."""
         self._flows = []
         self._first_digests = None
@@ -245,7 +245,7 @@ class Gradients:
             else []
         )
 
-    def check_proof(self) -> None:
+    def refuse_if_nondeterministic(self) -> None:
         """Raise ConfigError if both computations have given different gradients; it names the parameter."""
         if self._first_digests is None or self._second_digests is None:
             return

@@ -95,7 +95,7 @@ class Kernels:
 
     def _adopt(self, name: str) -> None:
         """Switch to the attention that a saved run has used, and warn if this worker can't have it."""
-        if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_founder):
+        if (problem := self._activate(name)) and (self._workers.is_first or not self._status.is_initial_worker):
             package = attention.PACKAGES.get(name, name)
             worker_log.warning(OTHER_ATTENTION.format(name=name, problem=problem, package=package))
 

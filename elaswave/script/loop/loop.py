@@ -21,7 +21,7 @@ from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import ConfigError, Dismissed, NotElastic
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
@@ -327,14 +327,14 @@ class Loop:
                         self._wait_for_pending_step()
             raise
         self.replay.pause()
-        main_tasks.pass_barrier()
+        main_tasks.end_tasks()
 
     def before_update(self) -> None:
         """End the main worker's tasks so far, as batches or an optimizer's step follow.
 
         The main worker's successor can't repeat these before it joins.
         """
-        main_tasks.pass_barrier()
+        main_tasks.end_tasks()
         leader.forget_state()
         as_successor.is_main = False
 
@@ -530,8 +530,8 @@ class Loop:
         self.late_refusal.watch()
         state.restore_script_state(self)
         self.checkpoint_state = None
-        self.status.has_founded |= self.status.is_founder
-        self.status.is_founder = False
+        self.status.was_initial_worker |= self.status.is_initial_worker
+        self.status.is_initial_worker = False
         self.optimizer_hooks.has_stepped = False
         self.engine.num_shared = len(self.kept.objects)
         if not self.replayed.has_entered:
@@ -548,7 +548,7 @@ class Loop:
         self.replay.end()
         as_successor.note_joined()
         if self.is_main and successor.is_successor():
-            seal.move_to_ends()
+            write_sandbox.move_to_ends()
         self.replayed.report()
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
@@ -569,21 +569,21 @@ class Loop:
 
     def _begin_with_state(self, position: Position | None) -> None:
         """Set the state with which the loop begins: a checkpoint's, or in a new loop, the script's own."""
-        is_new_loop = self.status.is_founder or self.workers.loop_index < self.status.index
+        is_new_loop = self.status.is_initial_worker or self.workers.loop_index < self.status.index
         if self.checkpoint_state is not None:
             self.engine.load_checkpoint(self.checkpoint_state)
         elif is_new_loop:
             self._begin_new_loop(position)
-        if self.status.is_founder:
+        if self.status.is_initial_worker:
             self.rechecks.begin_training()
         self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:
         """Begin a loop that no worker has been in: at its start, or where the script's own checkpoint has stopped."""
         member = self.member
-        if self.status.is_founder:
+        if self.status.is_initial_worker:
             choose_denormals(member, Denormals.FLUSH)
-        if self.status.is_founder and position is None:
+        if self.status.is_initial_worker and position is None:
             self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
         last_trained = member.step
         self.move_to(
@@ -592,7 +592,7 @@ class Loop:
         if self.workers.loop_index < self.status.index:
             self.workers.loop_index = self.status.index
             self.engine.share_newly_kept()
-        if self.status.is_founder and not self.boundaries.begins_later_training:
+        if self.status.is_initial_worker and not self.boundaries.begins_later_training:
             self._compare_streams(position)
         if position is not None:
             self.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", self.cursor.seed))
@@ -601,7 +601,7 @@ class Loop:
         exponents = position.get("exponents") if position is not None else self._loaded_scales
         if exponents is not None and self.gradients.fits(exponents):
             self.gradients.resume(exponents)
-        elif self.request.after and self.status.is_founder:
+        elif self.request.after and self.status.is_initial_worker:
             self.hints.tell("after", OTHER_DIGITS)
         self.move_to(member.step + self.request.after)
         if member.step != last_trained:
@@ -634,7 +634,7 @@ class Loop:
         if self.present_step is None or not self.status.is_left:
             return
         self.replay.pause()
-        main_tasks.pass_barrier()
+        main_tasks.end_tasks()
         if self.present_step.passes or self.replay.is_on:
             self.commit(is_at_exit=is_at_exit)
         else:
@@ -749,10 +749,18 @@ class Loop:
         )
 
     @property
-    def must_prove(self) -> bool:
-        """Whether the next batch is computed twice to compare its gradients, as the determinism check ("proof")."""
-        is_open = not (self.gradients.is_proven or self.ranks.are_own or self.ranks.repetitions.defers_proof)
-        return self.are_kernels_exact and is_open and (len(self.workers.ids) > 1 or self.ranks.repetitions.owes_proof)
+    def must_check_determinism(self) -> bool:
+        """Whether the next batch is computed twice to compare its gradients, as the determinism check."""
+        is_open = not (
+            self.gradients.is_determinism_checked
+            or self.ranks.are_own
+            or self.ranks.repetitions.defers_determinism_check
+        )
+        return (
+            self.are_kernels_exact
+            and is_open
+            and (len(self.workers.ids) > 1 or self.ranks.repetitions.owes_determinism_check)
+        )
 
     @property
     def are_kernels_exact(self) -> bool:

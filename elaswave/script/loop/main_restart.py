@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.waiting import Review
 from elaswave.errors import LaunchError, PeerLost
 from elaswave.launch.worker import successor
@@ -115,7 +115,7 @@ class MainRestart:
         # A node retires the rank a moment before the view says that it starts no successor.
         is_given_up = bool(review.why_over) and view.successor is not None and view.successor.replaces == view.main
         is_due = self.is_due(loop) or (is_given_up and self._has_skipped_setup and not client.is_leaving)
-        needs_all = ranks.obstacle or ranks.steering.obstacle
+        needs_all = ranks.why_unshrinkable or ranks.steering.why_unshrinkable
         is_due = is_due and not (needs_all and review.why_over)
         if all(gather_json(loop.workers.group, is_due and loop.status.is_computing and not loop.has_updated_in_step)):
             ranks.snapshots.collect(at_safe_point=True)

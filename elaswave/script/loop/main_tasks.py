@@ -356,7 +356,7 @@ class MainTasks:
 
     # -- barriers ------------------------------------------------------------------------------------------------
 
-    def pass_barrier(self) -> None:
+    def end_tasks(self) -> None:
         """Record, without waiting, that this worker has come to a place of the script that all workers pass.
 
         The main worker's tasks before that place are done, so it releases the workers that wait for them.

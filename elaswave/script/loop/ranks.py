@@ -63,7 +63,7 @@ class Ranks:
 
     Attributes:
         size: the world size of the script; 0 in a loop whose batches belong to no ranks.
-        obstacle: why the script's loop can't shrink, that is, compute the batches of other ranks; None if it can.
+        why_unshrinkable: why the script's loop can't compute the batches of other ranks; None if it can.
         has_evaluated: the ranks have each evaluated their share since the last step began.
         owes_checkpoint: a checkpoint was due while a rank was missing.
         is_waiting: this worker waits for replacements, which it admits where it is.
@@ -83,7 +83,7 @@ class Ranks:
         self.step_copies = StepCopies(loop)
         self.size = 0
         self.mode = Mode()
-        self.obstacle: ConfigError | None = None
+        self.why_unshrinkable: ConfigError | None = None
         self.has_evaluated = False
         self.owes_checkpoint = False
         self.is_waiting = False
@@ -166,9 +166,9 @@ class Ranks:
         Further workers than ranks would make the job imitate the ranks, which not every script allows.
         """
         with_state = self._loop.workers.ids
-        if self.sharded.size and self.obstacle:
+        if self.sharded.size and self.why_unshrinkable:
             return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
-        needs_ranks = self.obstacle or self.steering.obstacle or self._loop.collectives.size
+        needs_ranks = self.why_unshrinkable or self.steering.why_unshrinkable or self._loop.collectives.size
         if not (self.are_real and (self.is_waiting or needs_ranks)):
             return [*worker_ids]
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
@@ -188,10 +188,12 @@ class Ranks:
         groups = self._loop.engine.carried_groups()
 
         def on_device(own_bytes: torch.Tensor, all_bytes: torch.Tensor, spans: Spans) -> None:
-            workers.carrier.order(group, groups, device, lambda via: via(group).all_gather(own_bytes, all_bytes, spans))
-            workers.carrier.prove(group)
+            workers.collective_backend.order(
+                group, groups, device, lambda via: via(group).all_gather(own_bytes, all_bytes, spans)
+            )
+            workers.collective_backend.prove(group)
 
-        workers.carrier.confirm(group)
+        workers.collective_backend.confirm(group)
         tensors = list[torch.Tensor]()
         engine = self._loop.engine
         is_reducing = engine.computes_alone and self._loop.gradients.have_begun_overlap
@@ -229,7 +231,7 @@ class Ranks:
         refusal = NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")
         if not self.size:
             raise refusal
-        self.obstacle = self.obstacle or refusal
+        self.why_unshrinkable = self.why_unshrinkable or refusal
 
     def choose_mode(self) -> None:
         """Make the ranks real if each has exactly one worker, and imitate them otherwise.
@@ -262,7 +264,7 @@ class Ranks:
             return
         self.mode = Mode(version, main_rank)
         self.is_pass_void = self._loop.status.is_computing
-        self._loop.gradients.is_proven = False
+        self._loop.gradients.is_determinism_checked = False
         self.snapshots.forget()
 
     def state(self) -> list[Any]:
@@ -285,8 +287,8 @@ class Ranks:
 
         Saves and raises LaunchError if ranks were given up, and the script can't go on without them.
         """
-        if self._why_imitated and not self.are_real and self.obstacle is not None:
-            self._loop.engine.save_and_end(f"{self._why_imitated}, and {self.obstacle}")
+        if self._why_imitated and not self.are_real and self.why_unshrinkable is not None:
+            self._loop.engine.save_and_end(f"{self._why_imitated}, and {self.why_unshrinkable}")
         self.sharded.begin_step()
         self.steering.begin_step()
         self.has_evaluated = False
@@ -446,7 +448,7 @@ class Ranks:
         """
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
-        own_obstacle = str(self.obstacle or "") if loop.status.is_computing else ""
+        own_obstacle = str(self.why_unshrinkable or "") if loop.status.is_computing else ""
         if loop.status.is_computing or not (is_stopped or loop.status.is_ending):
             own_obstacle = own_obstacle or self.steering.finding
         obstacles = loop.workers.gather(
@@ -461,7 +463,7 @@ class Ranks:
         if any(obstacles):
             self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
         self._why_imitated = lacking
-        if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.obstacle):
+        if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.why_unshrinkable):
             worker_log.warning(IMITATED.format(ranks=ranks, why=why))
         self._switch(None)
 

@@ -79,7 +79,7 @@ class Rechecks:
         return len(self._loop.workers.ids) // self._loop.assignment.partners
 
     @property
-    def reviews_proofs(self) -> bool:
+    def reviews_determinism(self) -> bool:
         """Whether a failed determinism check is reviewed by the other workers.
 
         That needs a majority, which could tell a faulty processor from a script whose batches don't repeat.
@@ -139,7 +139,7 @@ class Rechecks:
         if ranks.repetitions.are_avoided or (loop.collectives.size and loop.script.visible_every):
             return False
         return not ranks.are_own or (
-            self.referee.is_asked_for and loop.member.has_committed_step and not ranks.obstacle
+            self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable
         )
 
     def _chance_of_check(self) -> float:
@@ -284,9 +284,9 @@ class Rechecks:
         `failed_proofs` has, for each worker, the number of a batch that has failed the determinism check, or None.
         Only one worker may have one: state that a script carries, or a kernel, would hit several.
         """
-        return sum(number is not None for number in failed_proofs) == 1 and self.reviews_proofs
+        return sum(number is not None for number in failed_proofs) == 1 and self.reviews_determinism
 
-    def review_proofs(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
+    def review_determinism(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
         """Return a ruling that lets all workers compute a batch whose determinism check has failed on just one of them.
 
         Returns None unless `doubts_processor` holds, which also explains `failed_proofs`.

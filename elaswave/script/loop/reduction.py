@@ -108,7 +108,7 @@ class Reduction:
             "statistics_moved": loop.buffers.has_moved,
             "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
             "state": loop.comparison.report(),
-            "failed_proof": self._step._proved_batch if loop.gradients.has_failed_proof else None,
+            "failed_proof": self._step._repeated_batch if loop.gradients.has_failed_determinism_check else None,
             "is_noisy": loop.gradients.is_noisy,
             "collects": bool(self._step._own_collected),
             "once": loop.once.report(),
@@ -134,7 +134,7 @@ class Reduction:
                 is_known or any(report["failed_proof"] is not None for report in reports)
             ):
                 self._tolerate_noise(is_news=not is_known)
-            loop.gradients.check_proof()  # only now, as an exchange that has failed leaves worthless gradients
+            loop.gradients.refuse_if_nondeterministic()  # only now, as a failed exchange leaves worthless gradients
         for index, side_report in enumerate(side_reports):
             side_report.learn([report["side"][index] for report in reports])
         return Reports(reports, summaries)
@@ -149,7 +149,9 @@ class Reduction:
         if is_news and loop.workers.is_first:
             loop.member.recorder.emit(Error, message=loop.gradients.describe_noise(self._step.number))
         if is_news:
-            loop.gradients.is_proven = False  # the next proof is recorded, and tells noise from carried state
+            loop.gradients.is_determinism_checked = (
+                False  # the next check is recorded, and tells noise from carried state
+            )
         loop.rechecks.note_noise()
         loop.gradients.tolerate_noise()
 
@@ -167,10 +169,10 @@ class Reduction:
             return True
         if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
-            if not (loop.ranks.are_own and loop.ranks.obstacle):  # such a loop can't repeat its batches
+            if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
                 self._step._begin_anew(sums)
             return True
-        if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
+        if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_proof"] for report in reports])):
             return True
         of_collectives = [report["collectives"] for report in reports]
         if (knowledge := loop.collectives.review(of_collectives)) is not None:
@@ -205,7 +207,7 @@ class Reduction:
         loop = self._loop
         if loop.workers.agree():
             loop.rechecks.referee.enforce(loop.workers, ruling)
-            loop.gradients.forget_proof()
+            loop.gradients.forget_determinism_check()
             self._step._begin_anew(sums)
         return True
 
@@ -220,7 +222,9 @@ class Reduction:
         reduce = sums.reduce_audited if is_audited else sums.reduce
         if sums.is_reduced:
             return reduce(group, total_weight)
-        return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
+        return workers.collective_backend.carry(
+            group, [group], sums.device, lambda via: reduce(via(group), total_weight)
+        )
 
     def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, FirstBatch]:
         """Return the sum of all workers' statistics, and the other buffers after the step's first batch. Collective.

@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from elaswave.core.carrier import gather_json
+from elaswave.core.collective_backend import gather_json
 from elaswave.core.member import WORLD
 from elaswave.core.step import report_holders
 from elaswave.errors import Unrecoverable
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import RecoveryFields
@@ -77,7 +77,7 @@ class Regrouping:
         has_trained = member.has_committed_step or (member.training_index and not with_state)
         if workers.all_begin and has_trained:
             raise Unrecoverable(f"every worker that held state is gone. {member.checkpoints.advice()}")
-        active = loop.engine.founders(tuple(reports)) if workers.all_begin else with_state
+        active = loop.engine.initial_members(tuple(reports)) if workers.all_begin else with_state
         loop.engine.adopt_layout(reports[active[0]]["layout"])
         if workers.has_state:
             loop.ranks.adopt_mode(*max((reports[worker_id]["ranks"] for worker_id in with_state), key=itemgetter(0)))
@@ -149,7 +149,7 @@ class Regrouping:
         earlier_mains = stay.successors if stay is not None and begins_later_training else (before,)
         loop.status.main_id = self.main_among(self._workers.ids, *earlier_mains)
         if before not in ("", loop.status.main_id) and loop.is_main:
-            seal.move_to_ends()
+            write_sandbox.move_to_ends()
             loop.trackers.take_over()
 
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:

@@ -28,9 +28,9 @@ class Repetitions:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._proving_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
+        self._checking_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
         self.last_paths_of_hooks = set[str]()  # that only hooks have changed, in the last step that recorded them
-        self.owes_proof = False  # it was deferred, so even a lone survivor makes it
+        self.owes_determinism_check = False  # it was deferred, so even a lone survivor makes it
         self._have_iterators_moved: Callable[[], bool] = bool
 
     @property
@@ -49,17 +49,19 @@ class Repetitions:
         return len(loop.workers.ids) == loop.kind.world_size and not is_checked
 
     @property
-    def defers_proof(self) -> bool:
+    def defers_determinism_check(self) -> bool:
         """Whether the determinism check waits until a batch has to be repeated or taken over."""
-        return self.are_avoided and self._proving_ids != self._loop.workers.ids
+        return self.are_avoided and self._checking_ids != self._loop.workers.ids
 
     def begin_pass(self, step: int) -> None:
         """Note whether the determinism check is deferred. If it was due, watch the script's iterators in its place."""
         loop = self._loop
-        is_deferred = self.defers_proof
-        self.owes_proof = (self.owes_proof or is_deferred) and not loop.gradients.is_proven
+        is_deferred = self.defers_determinism_check
+        self.owes_determinism_check = (
+            self.owes_determinism_check or is_deferred
+        ) and not loop.gradients.is_determinism_checked
         self._have_iterators_moved = loop.script.watch_iterators() if is_deferred and step.bit_count() == 1 else bool
-        if this_worker.is_unedited and loop.ranks.takeover.is_on and loop.must_prove:
+        if this_worker.is_unedited and loop.ranks.takeover.is_on and loop.must_check_determinism:
             self._tell_of_check()
 
     def _tell_of_check(self) -> None:
@@ -77,16 +79,16 @@ class Repetitions:
         """Return whether this worker's batches have changed variables or advanced an iterator; see `learn`."""
         return self._loop.ranks.batch_changes.may_be_carried() or self._have_iterators_moved()
 
-    def ask_for_proof(self) -> None:
+    def ask_for_determinism_check(self) -> None:
         """Stop deferring the determinism check. All workers call this."""
-        self._proving_ids = self._loop.workers.ids
+        self._checking_ids = self._loop.workers.ids
 
     def learn(self, have_changed_variables: Sequence[bool]) -> None:
         """Stop deferring the determinism check if some worker's batches change variables, which the next may read.
 
         Survivors can't take over such batches, and the script can fall back only in its first steps.
         """
-        self._proving_ids = self._loop.workers.ids if any(have_changed_variables) else ()
+        self._checking_ids = self._loop.workers.ids if any(have_changed_variables) else ()
 
 
 class RetainedGradients:

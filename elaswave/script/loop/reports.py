@@ -98,7 +98,7 @@ class Reports:
             **rechecked,
             **self.snapshot_fields,
             **member.device_usage(),
-            **member.carrier.event_fields(),
+            **member.collective_backend.event_fields(),
         )
         logged = {name: value for name, value in step.means.items() if name != "loss" and name[:1] != "_"}
 

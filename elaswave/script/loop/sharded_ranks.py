@@ -75,7 +75,7 @@ class ShardedRanks:
     def begin_loop(self, size: int) -> None:
         self._size = size
         if self.size:
-            self._loop.gradients.is_proven = False
+            self._loop.gradients.is_determinism_checked = False
 
     @property
     def are_awaited(self) -> bool:
@@ -268,7 +268,7 @@ class ShardedRanks:
         moved = undo.moved_iterators() if undo else {}
         paths = sorted(path for number, path in moved.items() if number not in self.feeding_ids)
         why = ""
-        if loop.ranks.obstacle is not None:
+        if loop.ranks.why_unshrinkable is not None:
             why = "its loop is no plain `for` over the loader"
         elif was_left:
             why = "it has left its loop"
@@ -300,7 +300,7 @@ class ShardedRanks:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
         if can_restart and (num_coming := self._num_coming()) is not None:
-            loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.obstacle is not None)
+            loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
 
     def begin_step(self) -> None:
         """Record whether the step has a worker for each rank.
@@ -308,7 +308,7 @@ class ShardedRanks:
         Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
         """
         self.had_all = self.are_complete
-        if self.are_awaited and (obstacle := self._loop.ranks.obstacle) is not None:
+        if self.are_awaited and (obstacle := self._loop.ranks.why_unshrinkable) is not None:
             self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {obstacle}")
 
     def _restart_or_end(self, why: str) -> NoReturn:

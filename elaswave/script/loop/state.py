@@ -9,7 +9,7 @@ from elaswave.base import omissions
 from elaswave.base.log import worker_log
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.script.legacy import corrections, past_faults
 from elaswave.script.legacy.past_faults import Trait
@@ -146,7 +146,7 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
         "of_first_rank": [] if has_each_rank else sorted(ranks.snapshots.differing),
         "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
-        "written": seal.file_history.written_paths(),
+        "written": write_sandbox.file_history.written_paths(),
         "framework_ranks": ranks.takeover.stored(),
     }
 
@@ -162,7 +162,7 @@ def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     loop.verification.reference = inherited["next_step"]
     knows_place = loop.status.first_index or loop.request.after or loop.request.first_epoch
     if checkpoint.get("loop") and loop.workers.is_first and not (loop.member.restart.request or knows_place):
-        for path in islice(filter(seal.file_history.has_read, inherited["written"] or ()), 1):
+        for path in islice(filter(write_sandbox.file_history.has_read, inherited["written"] or ()), 1):
             worker_log.warning(RESUMES_TWICE.format(path=path))
     loop.replay.inherit(inherited)
     if loop.replay.has_inherited:

@@ -56,7 +56,7 @@ class LoopStatus:
             `has_skipped_epochs`.
         main_id: the id of the main worker, until it fails; then of the survivor that leads, until a successor has
             joined.
-        is_founder: this is an initial worker: no worker had a state when it began, and its loop has not begun yet.
+        is_initial_worker: no worker had a state when this one began, and its loop has not begun yet.
         weight_digests: the digests of all weights after the last step, if they were compared.
         is_left: the script has left its loop within the present step.
         is_behind_loop: the script had gone on beyond its loop when the last step was committed.
@@ -77,8 +77,8 @@ class LoopStatus:
         self.first_index = 0
         self.has_skipped_epochs = False
         self.main_id = ""
-        self.is_founder = False
-        self.has_founded = False  # was that when it joined its first loop
+        self.is_initial_worker = False
+        self.was_initial_worker = False  # was that when it joined its first loop
         self.weight_digests = Digests()
         self.num_evaluations = 0  # since the present step began
         self.is_left = False

@@ -52,7 +52,7 @@ class Steering:
     """Tracks which of the script's collectives may steer the training, and so must not lack a rank.
 
     Attributes:
-        obstacle: why the training must not go on without a rank, as all workers have learned between two steps.
+        why_unshrinkable: why the training must not go on without a rank, as all workers have learned between two steps.
         finding: such a reason, as this worker has found it.
         is_monitored: returns whether the framework acts on a metric that the script has logged.
         monitors_metric_object: the framework acts on a metric that gathers its own states, as those of torchmetrics do.
@@ -60,7 +60,7 @@ class Steering:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.obstacle = ""
+        self.why_unshrinkable = ""
         self.finding = ""
         self.is_monitored: IsMonitored = lambda _: True
         self.monitors_metric_object = False
@@ -120,8 +120,8 @@ class Steering:
 
     def learn(self, findings: Collection[str]) -> None:
         """Agree on one of the workers' findings as the reason why the training needs all ranks."""
-        self.obstacle = max(findings)
-        self.finding = self.obstacle
+        self.why_unshrinkable = max(findings)
+        self.finding = self.why_unshrinkable
 
     def begin_step(self) -> None:
         """Raise NotElastic if training goes on, still without a rank, after a collective that has lacked that rank.

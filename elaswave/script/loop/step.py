@@ -64,7 +64,7 @@ class Step(SharedBatches):
         self._retains_batches = False
         self._round_hooks: RoundHooks | None = None
         self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
-        self._proved_batch = 0
+        self._repeated_batch = 0
         self._once_samples = dict[str, Any]()
         self._count_of: Callable[[Any], Any] | None = None
         self._counts = dict[int, Any]()
@@ -215,7 +215,7 @@ class Step(SharedBatches):
             loop.unused_gradients.check(loop.epochs.batches_per_step)
             loop.kept.discard_gradients()
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
-            loop.gradients.is_proven = False
+            loop.gradients.is_determinism_checked = False
         sums = loop.gradients.open()
         self.passes += 1
         self.whole = False
@@ -279,7 +279,7 @@ class Step(SharedBatches):
         self._rank_gradients = RankGradients(sums.parameters)
         self._retained = RetainedGradients()
         self._retains_batches = False
-        loop.ranks.repetitions.ask_for_proof()
+        loop.ranks.repetitions.ask_for_determinism_check()
         if loop.collectives.has_guessed:
             loop.script.undo_pass(loop.collectives.row_size)
         loop.script.repeat_pass()
@@ -319,25 +319,27 @@ class Step(SharedBatches):
             sums.prepare_batch()
             batch = self._load(number)
             is_hidden = loop.script.hides(number) or loop.ranks.takeover.is_batch_counted_already
-            is_proof = loop.must_prove and not self._rank_gradients.has_begun
-            hides_proof = is_proof and is_hidden and bool(loop.ranks.size)  # the script has seen it as a real rank
-            if hides_proof:
+            is_computed_twice = loop.must_check_determinism and not self._rank_gradients.has_begun
+            hides_both = (
+                is_computed_twice and is_hidden and bool(loop.ranks.size)
+            )  # the script has seen it as a real rank
+            if hides_both:
                 loop.script.snapshot_before_batch()
-            if is_proof:
-                yield from self._compute_for_proof(number, copy.deepcopy(batch))
-            if (is_proof or is_hidden) and not hides_proof:
+            if is_computed_twice:
+                yield from self._compute_for_determinism_check(number, copy.deepcopy(batch))
+            if (is_computed_twice or is_hidden) and not hides_both:
                 loop.script.snapshot_before_batch()
             self._begin_batch()
             # A rank with a filler may wait in a collective for this one, and reduces nothing until then.
             if is_last and loop.engine.computes_alone and not loop.assignment.num_fillers:
                 sums.overlap_last_batch(self._collectives(sums), self._weight_of_gradients)
-            watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_proof else None
+            watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_computed_twice else None
             yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)
             loop.buffers.end_batch(number if loop.assignment.counts else None)
-            if is_proof:
+            if is_computed_twice:
                 loop.gradients.carried_values = loop.script.carried_values()
-                loop.gradients.prove(defers=loop.rechecks.reviews_proofs)
-                self._proved_batch = number
+                loop.gradients.compare_computations(defers=loop.rechecks.reviews_determinism)
+                self._repeated_batch = number
                 loop.hints.tell_of_counters(loop.gradients.carried_values)
             loop.script.put_back()
             if loop.assignment.counts:
@@ -455,19 +457,19 @@ class Step(SharedBatches):
     def _read(self, number: int) -> Any:
         return self._loop.batches.get((self.epoch, self.batches[number]))
 
-    def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
+    def _compute_for_determinism_check(self, number: int, batch: Any) -> Iterator[Any]:
         """Yield a batch for the first of the determinism check's two computations.
 
         Only the digests of its gradients stay.
         """
         loop = self._loop
         watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
-        loop.gradients.is_first_of_proof = True
+        loop.gradients.is_first_of_two = True
         self._begin_batch()  # or it would log into the results of the batch before
         try:
             yield from self._hand_out(number, batch, watcher)
         finally:
-            loop.gradients.is_first_of_proof = False
+            loop.gradients.is_first_of_two = False
         loop.gradients.remember_first_computation()
         loop.buffers.end_batch(None)
 
@@ -477,7 +479,11 @@ class Step(SharedBatches):
         Until a batch has passed the determinism check, the script may yet wait for other workers in it.
         """
         loop = self._loop
-        return NoCommunication() if loop.must_prove and loop.engine.computes_alone and has_process_group() else None
+        return (
+            NoCommunication()
+            if loop.must_check_determinism and loop.engine.computes_alone and has_process_group()
+            else None
+        )
 
     def _hand_out(self, number: int, batch: Any, watcher: Watcher) -> Iterator[Any]:
         """Yield a batch to the script, with generators seeded by its `number`, and its collectives answered.
@@ -508,4 +514,4 @@ class Step(SharedBatches):
         Returns None if there is only one worker.
         """
         workers = self._loop.workers
-        return workers.carrier.present(workers.group, sums.device) if len(workers.ids) > 1 else None
+        return workers.collective_backend.present(workers.group, sums.device) if len(workers.ids) > 1 else None

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.log import Notices, worker_log
 from elaswave.core.waiting import show_progress, wait_alone
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.loop.handover import Answer, Handover, Point, Request, SuccessorRole
@@ -256,7 +256,7 @@ class Successor(SuccessorRole):
         self._pid = os.getpid()
         self.is_main = True
         self.has_taken_over = True
-        seal.end()
+        write_sandbox.end()
         loop.after_handover()
 
     def _load(self, loop: "Loop", state: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import torch
 
 from elaswave.base.topology import View, failure_domains
-from elaswave.core.carrier import Carrier, gather_json
+from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.member import Member
 from elaswave.core.recovery import LOST, recover
 from elaswave.core.restart import Restart
@@ -91,8 +91,8 @@ class ActiveWorkers:
         return self._member.mesh.group(ACTIVE)
 
     @property
-    def carrier(self) -> Carrier:
-        return self._member.carrier
+    def collective_backend(self) -> CollectiveBackend:
+        return self._member.collective_backend
 
     @property
     def restart(self) -> Restart:

@@ -21,7 +21,7 @@ from elaswave.base.user_code import is_user_code
 from elaswave.core.member import Member
 from elaswave.core.restart import Request
 from elaswave.errors import ConfigError, Differs, ElasWaveError, Faulty, Fenced, WorkersDiffer
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, exit_report
 from elaswave.run.event_fields import Error
 from elaswave.run.run_folder import has_begun
@@ -135,8 +135,8 @@ class Fallback:
         self._member.recorder.close()
         for child in multiprocessing.active_children():
             child.kill()
-        seal.end()
-        seal.show_output()
+        write_sandbox.end()
+        write_sandbox.show_output()
         with suppress(OSError):
             os.chdir(self._start_folder)
         os.execve(sys.executable, sys.orig_argv, self._start_environment | {MODE_VARIABLE: str(mode.value)})

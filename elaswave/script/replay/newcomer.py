@@ -77,7 +77,7 @@ class Newcomer:
             self._loop.boundaries.begin_training()
         else:
             self._loop.admission.ask_to_join(can_join=can_join)
-        if not self._workers.has_state or self._loop.status.is_founder:
+        if not self._workers.has_state or self._loop.status.is_initial_worker:
             self._loop.move_to(step)
 
     def keep_up(self) -> None:

@@ -17,7 +17,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import worker_log
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
@@ -242,9 +242,9 @@ class RankCatchUp:
         loop.ranks.snapshots.schedules.restore(package["schedules"])
         self._progress = Progress.FOR_REAL
         loop.replay.numbers.give(None)
-        seal.end()
+        write_sandbox.end()
         if loop.ranks.own == 0 and successor.is_successor():
-            seal.move_to_ends()
+            write_sandbox.move_to_ends()
         loop.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
         if self._point is not None and self._point.meeting == Meeting.REDUCTION:
             loop.ranks.step_copies.take(place["copies"], self._step)

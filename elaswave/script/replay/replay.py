@@ -11,7 +11,7 @@ import torch
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.handover import SuccessorRole
@@ -162,7 +162,7 @@ class Replay:
         """Detach the replay from its training. `is_last`: no other training can follow in this job."""
         self._workers = None
         self.__dict__.pop("_newcomer", None)  # both would keep the training in memory
-        seal.file_history.end_training()
+        write_sandbox.file_history.end_training()
         if is_last:
             self.pause()
             numbers.activate(None)
@@ -212,9 +212,11 @@ class Replay:
         assert self._workers is not None
         self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
-        seal.file_history.begin_training(self._training_index)
+        write_sandbox.file_history.begin_training(self._training_index)
         if not self._as_successor.has_taken_over:  # from then on its loggers' threads write for real
-            seal.tighten(arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main)
+            write_sandbox.tighten(
+                arrival.job_paths(), may_create=successor.setup.is_running and successor.setup.is_of_main
+            )
 
     def end(self) -> None:
         """End the replay and leave the write sandbox, as this process has the state and is where the others are."""
@@ -222,8 +224,8 @@ class Replay:
         self.has_replayed = False
         this_worker.is_replaying = False
         self.numbers.give(None)
-        seal.end()
-        seal.file_history.begin_training(self._training_index)
+        write_sandbox.end()
+        write_sandbox.file_history.begin_training(self._training_index)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:

@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import worker_log
 from elaswave.config import ScriptState
-from elaswave.core.carrier import gather_json, gather_rows
+from elaswave.core.collective_backend import gather_json, gather_rows
 from elaswave.launch.worker import successor
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Variables

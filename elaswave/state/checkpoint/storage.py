@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import is_supported
-from elaswave.launch.seal.process import is_sealed
+from elaswave.launch.write_sandbox.process import is_sandboxed
 from elaswave.state.checkpoint import remote
 
 TRIAL_PREFIX = ".elaswave-trial-"
@@ -105,7 +105,7 @@ def renames(folder: Path) -> bool:
     """Return whether folders in this one can be renamed; raises OSError if nothing can be written there."""
     if remote.is_remote(folder):
         return False
-    return (_renames if is_sealed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
+    return (_renames if is_sandboxed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
 
 
 def _renames(folder: Path) -> bool:

@@ -181,7 +181,7 @@ class ShardCopy:
 
 
 class DeviceExchange(Protocol):
-    """Carries updates between the devices of all members; see `Carrier.order` and `Carrier.confirm`."""
+    """Carries updates between the devices of all members; see `CollectiveBackend.order` and `confirm`."""
 
     def shift(self, sends: Messages, receives: Messages) -> None: ...
 

@@ -91,7 +91,7 @@ def _keep_course(job, step, await_replacement):
     if str(step) == os.environ.get("FAULTS_AFTER"):
         for fault in os.environ["NCCL_FAULTS"].split():
             inject(f"nccl-{fault}")
-    for group in (job.member.carrier._groups or {}).values():
+    for group in (job.member.collective_backend._groups or {}).values():
         group.thread.join(5)
     if os.environ["ELASWAVE_SPARES"] == "0":
         return

@@ -353,7 +353,7 @@ def test_a_new_run_sends_even_the_same_weights(only, tmp_path, monkeypatch):
 
 
 def test_a_sealed_process_asks_nothing_and_sends_nothing(only, monkeypatch):
-    monkeypatch.setattr("elaswave.launch.seal.is_sealed", lambda: True)
+    monkeypatch.setattr("elaswave.launch.write_sandbox.is_sandboxed", lambda: True)
     worker = Worker(only)
     worker.pool.update_weights()
     assert worker.pool.get_server_info()["model_config"]

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.core.carrier import signed
+from elaswave.core.collective_backend import signed
 from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.vote import (
     Ballot,

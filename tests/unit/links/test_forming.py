@@ -7,7 +7,7 @@ from unittest.mock import MagicMock
 
 from elaswave.base.device import CPU
 from elaswave.config import Collectives
-from elaswave.core import carrier
+from elaswave.core import collective_backend
 from elaswave.engines.sharded.committed import CommittedShards
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.shards import copy_routes
@@ -36,16 +36,16 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
         )
         return carriers[member].prepare(everyone, groups, CPU)
 
-    begin.READY = carrier.TorchGroup.READY
+    begin.READY = collective_backend.TorchGroup.READY
     for name, value in {
         "gather_json": gather,
         "TorchGroup": begin,
         "check": MagicMock(),
         "serial": lambda _: "",
     }.items():
-        monkeypatch.setattr(carrier, name, value)
+        monkeypatch.setattr(collective_backend, name, value)
     mesh = SimpleNamespace(edit_count=0, address={})
-    carriers = {member: carrier.Carrier(Collectives.NCCL, mesh, Recorder()) for member in named}
+    carriers = {member: collective_backend.CollectiveBackend(Collectives.NCCL, mesh, Recorder()) for member in named}
     with ThreadPoolExecutor(4) as pool:
         for expected in (["ab", "ab", "cd", "cd"], ["ac", "ac", "bd", "bd"], ["abcd"] * 4):
             assert [*pool.map(prepare, named)] == [False] * 4

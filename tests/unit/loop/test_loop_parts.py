@@ -190,11 +190,11 @@ def test_gradients_that_differ_when_a_batch_is_computed_again_are_refused_by_nam
     for done in (gradients.remember_first_computation, gradients.prove):
         net(torch.ones(1, 2)).sum().backward()
         done()
-    assert gradients.is_proven
+    assert gradients.is_determinism_checked
     gradients.remember_first_computation()
     (net(torch.ones(1, 2)) * 2).sum().backward()
     with pytest.raises(ConfigError, match="'weight': has different gradients when"):
-        gradients.prove()
+        gradients.compare_computations()
 
 
 def test_one_process_gets_each_batch_once_and_what_it_collects():

@@ -135,7 +135,7 @@ def test_nccl_forms_again_only_if_moved_micro_batches_need_new_connections(by_nc
     crossing = replace(first, legs=(first.legs[0], others[0].legs[1]))
     better = replace(before, tasks=(crossing if has_new_routes else replace(others[0], micro_batch=0), *others))
     engine = Mock(plan=before)
-    engine.member.carrier.expects_nccl.return_value = by_nccl
+    engine.member.collective_backend.expects_nccl.return_value = by_nccl
     engine.pacing.better_plan.return_value = better
     needs_recovery = LayersEngine.rebalance(engine) is not None
     assert needs_recovery == (by_nccl and has_new_routes) != (engine.pacing.present_plan is better)

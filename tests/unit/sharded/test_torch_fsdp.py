@@ -51,7 +51,7 @@ def join(rank: int, size: int, partners: int = 1) -> None:
     status = SimpleNamespace(is_computing=False, has_asked_for_main=False)
     loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), status=status)
     grid = Grid(shards=size // partners, partners=partners)
-    parts = {"ahead": SimpleNamespace(must_wait=False), "whole_tensors": SimpleNamespace(writes=False)}
+    parts = {"ahead": SimpleNamespace(must_wait=False), "unsharded_tensors": SimpleNamespace(writes=False)}
     collectives = SimpleNamespace(check_not_ended=lambda what: None)
     ENGINES.append(Engine(loop=loop, grid=grid, **parts, is_live=False, has_begun=True, collectives=collectives))
     make_group(JobGroup(ENGINES[-1], rank, size))
@@ -255,7 +255,7 @@ def test_for_a_file_each_row_travels_once_and_rounded(shape):
         join(rank, 4)
         mesh = init_device_mesh("cpu", shape)
         tensor = distribute_tensor(expected, mesh, [Replicate(), Shard(0)][-len(shape) :], src_data_rank=None)
-        engine = Mock(communicate=call, whole_tensors=Mock(gather=call))
+        engine = Mock(communicate=call, unsharded_tensors=Mock(gather=call))
         group = Mock(rank=rank, shift=partial(shift, rank), mesh=Mock(read=list))
         engine.loop.workers = Mock(ids="abcd", is_first=rank == 0, group=group)
         whole = gather_to_main(engine, tensor, torch.bfloat16)

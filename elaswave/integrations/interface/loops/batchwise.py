@@ -174,7 +174,7 @@ class BatchwiseTraining:
         """
         loop = loop_for_kept_models(self.job) if self.modules else None
         if loop is not None and loop.status.index < 0 and not loop.engine.computes_alone:
-            role.pass_barrier()
+            role.end_main_tasks()
             self._has_entered = True
             next(self.job.steps(loader, steps=0), None)
 
@@ -194,7 +194,7 @@ class BatchwiseTraining:
             number: the number of the prepared loader; see `LoaderEpochs`.
             skipped: how many batches the script leaves out at the start, counted for one worker.
         """
-        role.pass_barrier()
+        role.end_main_tasks()
         left_loop, epoch = self._unfinished or (None, self._epoch_batches(loader, number, skipped))
         self._unfinished = None
         if left_loop is None and (open_epoch := self._open_epoch()) is not None:
@@ -424,7 +424,7 @@ class BatchwiseTraining:
         world.begin_batch()
         loop = loop_of(self.job)
         yield batch
-        role.pass_barrier()
+        role.end_main_tasks()
         if self._awaits_backward and loop.collectives.has_called and self.accumulate == 1:
             self._skip_batch()
         loop.script.end_iteration()

@@ -127,7 +127,7 @@ class LoopChecks:
         if refusal is None:
             return
         loop = loop_of(self._training.job)
-        loop.ranks.obstacle = loop.ranks.obstacle or refusal
+        loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or refusal
         if loop.ranks.are_real or loop.gradients.are_retained or loop.replay.is_on:
             return
         if not (self._training.is_resumed or this_worker.has_earlier_work):

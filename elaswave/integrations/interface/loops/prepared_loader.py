@@ -186,7 +186,7 @@ class Loader:
                 difference = NotElastic("len(loader)", place, EARLY_LENGTH.format(told=told, **lengths), ASK_LATER)
                 if self._will_be_divided(told):
                     loop = loop_for_kept_models(self._training.job)
-                    loop.ranks.obstacle = loop.ranks.obstacle or difference
+                    loop.ranks.why_unshrinkable = loop.ranks.why_unshrinkable or difference
                 else:
                     launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
 
@@ -304,7 +304,7 @@ class Loader:
         batches = share.batches(self.epoch)
         with loop.engine.needing_ranks(launched.initial_workers()), world.in_share():
             for batch in islice(batches, self._skipped, None):
-                role.pass_barrier()
+                role.end_main_tasks()
                 yield self._to_device(batch)
                 if loop.replay.has_replayed and not loop.replay.is_following and stage is not Stage.AFTER_TRAINING:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
@@ -328,7 +328,7 @@ class Loader:
         self._outputs = outputs
         with closing(world.evaluate(outputs.iterate(self._unskipped()))) as host_batches:
             for host_batch in host_batches:
-                role.pass_barrier()
+                role.end_main_tasks()
                 batch = self._to_device(host_batch)
                 with outputs.for_batch(batch):
                     yield batch

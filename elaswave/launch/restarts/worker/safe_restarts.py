@@ -6,7 +6,7 @@ Importing this module must not import torch.
 import os
 import sys
 
-from elaswave.launch import seal
+from elaswave.launch import write_sandbox
 from elaswave.launch.launch_settings import ATOMIC_SAVE, RESUME_ARGS, RESUME_CHECK, is_switched_on
 from elaswave.launch.restarts import resumes
 from elaswave.launch.restarts.board import Board
@@ -23,7 +23,7 @@ def install(board_path: str) -> None:
 
     Call this before the script's first line. Nothing of it acts once the script has become elastic.
     """
-    if not marks.is_plain() or is_spare() or seal.is_sealed():
+    if not marks.is_plain() or is_spare() or write_sandbox.is_sandboxed():
         return
     board = Board.open(board_path)
     sys.argv.extend(resumes.arguments_for(board.record_at_start(), os.environ.get(RESUME_ARGS, "")))

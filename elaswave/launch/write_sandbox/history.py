@@ -2,7 +2,7 @@
 
 A script that resumes by itself looks for its newest file. A new worker that found one of this very job would begin at
 another epoch than the others have, and could not replay their steps. So workers record what they create, overwrite and
-remove from the start of a training, and a sealed process sees none of that until its script has begun that training.
+remove from the start of a training, and a sandboxed process sees none of that until its script has begun that training.
 From then on it needs those files, as scripts load what the main worker has saved. See `base/kernels/file_history.c`.
 """
 
@@ -21,8 +21,8 @@ from elaswave.base.files import write_file
 from elaswave.base.kernels import library
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
-from elaswave.launch.seal import process
-from elaswave.launch.seal.folder import compiler_caches
+from elaswave.launch.write_sandbox import process
+from elaswave.launch.write_sandbox.folder import compiler_caches
 
 FILE_HISTORY = Patch(
     name="file-history",
@@ -129,7 +129,7 @@ class FileHistory:
         """Pass the present state on to the compiled library, and by a variable to child programs."""
         if self._folder is None or (compiled := library.load(library.FILE_HISTORY)) is None:
             return
-        sees_past = process.is_sealed() and self._has_past
+        sees_past = process.is_sandboxed() and self._has_past
         if sees_past:
             os.environ[PAST_VARIABLE] = f"{self._num_begun}{self._folder}"
         else:

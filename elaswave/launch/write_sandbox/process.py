@@ -13,9 +13,9 @@ from elaswave.base.kernels import library
 from elaswave.base.log import terminal, worker_log
 from elaswave.base.patches import Patch
 from elaswave.errors import LaunchError
-from elaswave.launch.seal import descriptors
-from elaswave.launch.seal.folder import WHOLE_JOB_VARIABLE, SandboxFolder
 from elaswave.launch.worker.import_hooks import AfterImport, replace_everywhere
+from elaswave.launch.write_sandbox import descriptors
+from elaswave.launch.write_sandbox.folder import WHOLE_JOB_VARIABLE, SandboxFolder
 
 WRITE_SANDBOX = Patch(
     name="write-sandbox",
@@ -46,10 +46,10 @@ UNAVAILABLE = (
     "`pip install .` in ElasWave's clone again"
 )
 
-on_change: Callable[[], None] = lambda: None  # noqa: E731 (called when this process is sealed, or takes part)
+on_change: Callable[[], None] = lambda: None  # noqa: E731 (called when this process is sandboxed, or takes part)
 
 _folder = SandboxFolder.after_exec(os.environ.get(FOLDER_VARIABLE, ""))
-_is_sealed = _folder is not None  # also without the library, and so without a folder
+_is_sandboxed = _folder is not None  # also without the library, and so without a folder
 _may_create_in_replay: bool | None = None  # None before the replay
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
@@ -62,8 +62,8 @@ def is_available() -> bool:
     return library.path(library.SEAL) is not None
 
 
-def is_sealed() -> bool:
-    return _is_sealed
+def is_sandboxed() -> bool:
+    return _is_sandboxed
 
 
 def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: float = 0.0) -> None:
@@ -75,8 +75,8 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
             process to create files.
         timeout_s: how long to wait for that file; after that, a new file gets a stand-in, too.
     """
-    global _is_sealed, _may_create_in_replay, _job_paths
-    _is_sealed = True
+    global _is_sandboxed, _may_create_in_replay, _job_paths
+    _is_sandboxed = True
     _may_create_in_replay = None
     _job_paths = job_paths
     if WHOLE_JOB_VARIABLE in os.environ:
@@ -99,7 +99,7 @@ def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
     With `may_create` it may still create files, as the main worker's setup is not over yet.
     """
     global _may_create_in_replay
-    if not _is_sealed:
+    if not _is_sandboxed:
         begin(job_paths)
     if _folder is None:
         return
@@ -112,10 +112,10 @@ def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
 
 def end() -> None:
     """Leave the write sandbox, as this process takes part: open files become the real ones, and output is shown."""
-    global _is_sealed
-    if not _is_sealed:
+    global _is_sandboxed
+    if not _is_sandboxed:
         return
-    _is_sealed = False
+    _is_sandboxed = False
     if (folder := _folder) is not None:
         _use_folder(None)
         for path, new_path in descriptors.restore_real_files().items():

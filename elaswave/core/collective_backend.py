@@ -99,8 +99,8 @@ def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
     return sorted({group.members: group for group in groups if group.size > 1}.values(), key=place)
 
 
-class Carrier:
-    """Chooses the collective backend (the carrier) of a job.
+class CollectiveBackend:
+    """Chooses the collective backend of a job.
 
     Attributes:
         used: the backend of the last step.

@@ -14,7 +14,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.core.carrier import gather_rows
+from elaswave.core.collective_backend import gather_rows
 from elaswave.engines.sharded.fsdp.units import trained_parts
 from elaswave.engines.sharded.master_weights import Bucket, Master, fill_from_owners
 from elaswave.script.replay.shortcuts import give_zero_gradients
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 NO_BUCKET = -1
 
 
-class WholeWeights:
+class UnshardedWeights:
     """Gathers the unsharded weights of models with masters, and reduces their gradients bucket by bucket.
 
     The engine's hooks, such as `after_batch`, call the methods of the same name. These do nothing in a job without such

@@ -30,8 +30,8 @@ import torch
 from safetensors.torch import save_file
 
 from elaswave.base.kernels import library
-from elaswave.launch import seal
-from elaswave.launch.seal import folder
+from elaswave.launch import write_sandbox
+from elaswave.launch.write_sandbox import folder
 
 
 def write_aside(path):
@@ -125,7 +125,7 @@ def sealed(work, *, in_steps=False):
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            seal.tighten([]) if in_steps else seal.begin([])
+            write_sandbox.tighten([]) if in_steps else write_sandbox.begin([])
             work()
         except BaseException:
             os.write(writer, traceback.format_exc().encode())
@@ -164,7 +164,7 @@ def test_nothing_is_destroyed():
 
 
 def test_programs_destroy_nothing_and_run_freely_afterwards():
-    sealed(lambda: (each(PROGRAMS)(), seal.end(), PROGRAMS["rm"]()))
+    sealed(lambda: (each(PROGRAMS)(), write_sandbox.end(), PROGRAMS["rm"]()))
     assert not os.path.exists("out")
 
 
@@ -177,7 +177,7 @@ def test_scratch_files_are_read_back_until_the_process_takes_part():
         os.remove("out/scratch")
         with pytest.raises(FileNotFoundError):
             Path("out/scratch").read_text()
-        seal.end()
+        write_sandbox.end()
         assert Path("out/file").read_text() == "trained"
         shutil.copy2("link", "copied", follow_symlinks=False)
 
@@ -214,12 +214,12 @@ def test_a_log_goes_on_at_its_end_when_its_process_becomes_the_main_one(mode, ca
             log = csv.writer(file)
             log.writerow(["step"])
             os.write(1, b"hidden\n")
-            seal.tighten([])
+            write_sandbox.tighten([])
             if mode == "w":
                 gc.freeze()
-            seal.end()
+            write_sandbox.end()
             os.write(1, b"shown\n")
-            seal.move_to_ends()
+            write_sandbox.move_to_ends()
             log.writerow([3])
 
     Path("log.csv").write_bytes(b"step\r\n1\r\n2\r\n")
@@ -230,7 +230,7 @@ def test_a_log_goes_on_at_its_end_when_its_process_becomes_the_main_one(mode, ca
 
 def test_files_that_were_open_before_are_sealed_too():
     with open("log.csv", "w") as log:
-        sealed(lambda: (log.write("repeated\n"), seal.end(), log.write("new\n"), log.flush()), in_steps=True)
+        sealed(lambda: (log.write("repeated\n"), write_sandbox.end(), log.write("new\n"), log.flush()), in_steps=True)
     assert Path("log.csv").read_text() == "new\n"
 
 
@@ -242,7 +242,7 @@ def test_a_library_that_is_loaded_later_is_sandboxed_too(tmp_path):
     def work():
         save = ctypes.CDLL(tmp_path / "writer.so").save
         each({"save": save})()
-        seal.end()
+        write_sandbox.end()
         save()
 
     sealed(work)
@@ -253,7 +253,7 @@ def test_nothing_of_the_sandbox_is_left_once_the_process_takes_part(tmp_path, mo
     def work():
         waiting = subprocess.Popen("read line; echo free > out/file", shell=True, stdin=subprocess.PIPE)
         Path("other").write_text("new")
-        seal.end()
+        write_sandbox.end()
         assert dict(os.environ) == environment
         waiting.communicate(b"\n")
 
@@ -268,7 +268,7 @@ def test_the_stand_ins_of_a_killed_process_are_removed_and_no_others(tmp_path):
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            seal.begin([])
+            write_sandbox.begin([])
             Path("other").write_text("new")
             os.write(writer, b"1")
             signal.pause()
@@ -278,19 +278,19 @@ def test_the_stand_ins_of_a_killed_process_are_removed_and_no_others(tmp_path):
     try:
         with open(reader, "rb", buffering=0) as ready:
             assert ready.read(1)
-        seal.remove_abandoned_folders()
+        write_sandbox.remove_abandoned_folders()
         assert len(os.listdir(tmp_path / "temporary")) == 1
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-    seal.remove_abandoned_folders()
+    write_sandbox.remove_abandoned_folders()
     assert os.listdir(tmp_path / "temporary") == []
 
 
 def test_a_long_replay_keeps_only_its_last_saves(tmp_path, monkeypatch):
     def work():
         for step in range(20):
-            seal.tighten([])
+            write_sandbox.tighten([])
             os.makedirs(f"out/{step}")
             Path(f"out/{step}/weights").write_bytes(bytes(1000))
             assert os.listdir(f"out/{step}") == ["weights"]
@@ -307,7 +307,7 @@ def test_a_replay_fills_the_caches_of_compilers(tmp_path, monkeypatch):
     def work():
         os.environ["TORCHINDUCTOR_CACHE_DIR"] = str(caches[2])
         os.environ["CUDA_CACHE_PATH"] = "."
-        seal.tighten([])
+        write_sandbox.tighten([])
         for cache in caches:
             os.makedirs(cache / "key")
             subprocess.run("echo kernel > new; mv new kernel", shell=True, cwd=cache / "key", check=True)
@@ -343,8 +343,8 @@ def test_a_child_program_moves_its_temporary_files_between_folders():
 
 def test_a_spare_creates_nothing_before_the_first_workers_have_begun():
     def work():
-        seal.end()
-        seal.begin([], Path("began").absolute(), timeout_s=0)
+        write_sandbox.end()
+        write_sandbox.begin([], Path("began").absolute(), timeout_s=0)
         each(WRITES, "missing")()
 
     sealed(work)
@@ -446,7 +446,7 @@ class Lmdb:
 def test_a_file_that_stays_open_keeps_what_it_had_and_gets_the_rest(writer_class, capfd):
     def write(numbers):
         writer = writer_class("steps.data")
-        seal.end()
+        write_sandbox.end()
         for number in numbers:
             writer.add(number)
         writer.close()
@@ -472,12 +472,12 @@ def test_a_database_that_the_script_has_removed_begins_empty():
 def test_temporary_files_that_a_replay_has_written_are_named(capfd):
     def work():
         path = Path(tempfile.mkdtemp(), "labels")
-        assert not seal.has_temporary_files()
-        seal.tighten([])
+        assert not write_sandbox.has_temporary_files()
+        write_sandbox.tighten([])
         path.write_text("untrained")
         os.utime(path, (2**32, 2**32))
-        assert seal.has_temporary_files()
-        seal.end()
+        assert write_sandbox.has_temporary_files()
+        write_sandbox.end()
 
     sealed(work)
     assert "/labels with untrained weights" in capfd.readouterr().err
@@ -485,5 +485,5 @@ def test_temporary_files_that_a_replay_has_written_are_named(capfd):
 
 def test_without_the_library_one_line_says_what_is_at_risk(monkeypatch, capfd):
     monkeypatch.setattr(library, "load", lambda _: None)
-    sealed(lambda: (seal.tighten([]), seal.end(), sys.stderr.flush()), in_steps=True)
+    sealed(lambda: (write_sandbox.tighten([]), write_sandbox.end(), sys.stderr.flush()), in_steps=True)
     assert capfd.readouterr().err.count("may overwrite or remove") == 1

@@ -53,7 +53,7 @@ class Gather(AllGather):
             output_tensor.view(group.size(), -1).copy_(input_tensor.clone())
 
 
-class WholeTensors:
+class UnshardedTensors:
     """Computes norms and sums of sharded tensors, and runs gathers and saves so that they survive a failure.
 
     See `torch_patches.Reductions` and `torch_patches.Gathers`.

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.whole_steps import assign, shard_in, sources
+from elaswave.engines.sharded.unsharded_steps import assign, shard_in, sources
 from elaswave.errors import ConfigError
 from elaswave.lab.continual.binary import FieldAdam
 from elaswave.lab.continual.classp import CLASSP
@@ -167,7 +167,7 @@ class Broken(torch.optim.SGD):
 @pytest.mark.parametrize(
     ("kind", "observed"),
     [
-        (Broken, r"raised KeyError: 'momentum' \(.*test_whole_steps.py:\d+\)"),
+        (Broken, r"raised KeyError: 'momentum' \(.*test_unsharded_steps.py:\d+\)"),
         (CountsInAttribute, "change the attribute 'decay'"),
         (Noisy, "stepped apart got other weights"),
         (FindsItsRate, "depended on which parameters"),

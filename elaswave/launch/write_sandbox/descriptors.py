@@ -1,4 +1,4 @@
-"""Open files of a sealed process: it writes to stand-ins, and to real files once it takes part."""
+"""Open files of a sandboxed process: it writes to stand-ins, and to real files once it takes part."""
 
 import contextlib
 import ctypes
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.heap import live_instances
-from elaswave.launch.seal.folder import original_of
+from elaswave.launch.write_sandbox.folder import original_of
 
 BUFFERED_BINARY_TYPES = (io.BufferedWriter, io.BufferedRandom)
 MAP_FIXED = 0x10

@@ -60,7 +60,7 @@ def sources(leaf: ShardedLeaf, grid: Grid, rank: int) -> tuple[int, ...]:
     return grid.divided_by(leaf.partners).ranks_along("shards partners" if leaf.is_divided else "shards", rank)
 
 
-class WholeSteps:
+class UnshardedSteps:
     """Lets optimizers that need unsharded parameters see them, between the script's own hooks."""
 
     def __init__(self, engine: "ShardedEngine") -> None:

@@ -1,16 +1,21 @@
-"""The write sandbox: a sealed process runs the script's code without its effects on files and the terminal.
+"""The write sandbox: a sandboxed process runs the script's code without its effects on files and the terminal.
 
 A spare or a new worker repeats what the other workers have done before: their `rmtree("out")`, their
-`open("log.csv", "w")`, their `torch.save` of weights that it doesn't have yet. It is sealed until it takes part.
+`open("log.csv", "w")`, their `torch.save` of weights that it doesn't have yet. It is sandboxed until it takes part.
 `base/kernels/seal.c` does the work, below Python, so that it holds for libraries in C and for child programs, too.
 
 Imports no torch, as a script may set variables before it does so.
 """
 
-from elaswave.launch.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
-from elaswave.launch.seal.folder import original_of, outside_of_sandbox, remove_abandoned_folders, shared_folder
-from elaswave.launch.seal.history import PRESENT_VARIABLE, file_history, remove_history
-from elaswave.launch.seal.process import (
+from elaswave.launch.write_sandbox.descriptors import move_to_ends, open_descriptors, replace_descriptor
+from elaswave.launch.write_sandbox.folder import (
+    original_of,
+    outside_of_sandbox,
+    remove_abandoned_folders,
+    shared_folder,
+)
+from elaswave.launch.write_sandbox.history import PRESENT_VARIABLE, file_history, remove_history
+from elaswave.launch.write_sandbox.process import (
     UNAVAILABLE,
     begin,
     begin_copy,
@@ -18,7 +23,7 @@ from elaswave.launch.seal.process import (
     for_whole_job,
     has_temporary_files,
     is_available,
-    is_sealed,
+    is_sandboxed,
     show_output,
     tighten,
     watch_safetensors,
@@ -34,7 +39,7 @@ __all__ = [
     "for_whole_job",
     "has_temporary_files",
     "is_available",
-    "is_sealed",
+    "is_sandboxed",
     "move_to_ends",
     "open_descriptors",
     "original_of",
