@@ -14,6 +14,7 @@ TOLD_AS_FAULT = {
     "split_between_processes": "split_between_processes",
     "evaluation loader": "evaluation loader",
     "accumulates with Lightning": "Lightning's hooks and counters",
+    "stores its rank": "that the model has stored",
     "`on_train_batch_start`": "on_train_batch_start",
     "a save hook": "save hooks",
     "`on_substep_end` changes": "on_substep_end",
