@@ -69,6 +69,10 @@ NOT_RELIED_ON = {
     "launch/agent/fork_server.py": "_copier",
     "launch/worker/node_client.py": "_send _send_hello",
     "launch/write_sandbox/folder.py": "_list_writable",
+    "script/loop/reduction.py": (
+        "_adopt_totals _batch_totals _collectives _exchange_collected _once_samples _own_collected "
+        "_repeated_batch _retained _retains_batches _sparse"
+    ),
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives",

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from elaswave.base.log import worker_log
 from elaswave.config import Numerics
 from elaswave.script.loop import hints
 from elaswave.state.numerics.scales import compact_bits
@@ -26,7 +27,7 @@ def test_the_bits_that_are_named_are_those_that_are_kept(num_batches):
 )
 def test_too_few_bits_are_told_once(numerics, num_batches, times, monkeypatch):
     lines = []
-    monkeypatch.setattr(hints.worker_log, "warning", lines.append)
+    monkeypatch.setattr(worker_log, "warning", lines.append)
     of_loop = hints.Hints(kept=None, script=None, status=SimpleNamespace(is_main=True))
     for _ in range(2):
         of_loop.tell_of_coarse_sums(Numerics(numerics), num_batches)
