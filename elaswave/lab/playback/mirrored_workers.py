@@ -229,7 +229,7 @@ def _let_each_begin_with_its_state() -> None:
         return choose({worker: [changed(offer, shard=rank) for offer in held] for rank, (worker, held) in by_rank})
 
     replace(ring, "choose", choose_with_all)
-    replace(LoopEngine, "founders", lambda _, worker_ids: worker_ids)
+    replace(LoopEngine, "initial_members", lambda _, worker_ids: worker_ids)
 
 
 def _let_each_report_its_batches() -> None:

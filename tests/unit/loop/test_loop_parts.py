@@ -187,7 +187,7 @@ def test_gradients_that_differ_when_a_batch_is_computed_again_are_refused_by_nam
     (kept := Kept()).add(net)
     gradients = Gradients(kept, Numerics.EXACT)
     gradients.open()
-    for done in (gradients.remember_first_computation, gradients.prove):
+    for done in (gradients.remember_first_computation, gradients.compare_computations):
         net(torch.ones(1, 2)).sum().backward()
         done()
     assert gradients.is_determinism_checked
