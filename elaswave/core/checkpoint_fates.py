@@ -20,7 +20,7 @@ class PartState(StrEnum):
 
 
 class PartReport(NamedTuple):
-    """A worker's share of a checkpoint whose fate is open."""
+    """The state of one worker's part of a checkpoint that is neither complete nor given up yet."""
 
     step: int
     state: str
@@ -62,11 +62,16 @@ class Fates(NamedTuple):
 
     @property
     def are_settled(self) -> bool:
+        """Whether every checkpoint that was begun is now complete, or has been given up."""
         return not (self.is_writing or self.open_steps)
 
 
 def decide(rows: Sequence[Sequence[Any]]) -> Fates:
-    """Decide what has become of each checkpoint, from the `SaveReport` of each member."""
+    """Decide what has become of each checkpoint, from the `SaveReport` of each member.
+
+    A checkpoint stays open while a part is being written or published. It is ready to be published once all its parts
+    are written, and lost if a worker's failure has interrupted it and nobody works on it any more.
+    """
     reports = [SaveReport(*row) for row in rows]
     saved_steps = {report.saved_step for report in reports}
     saved_step = max(saved_steps)

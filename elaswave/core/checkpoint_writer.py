@@ -55,9 +55,10 @@ class CheckpointWriter:
         self.saved_step = 0
         self.due_step: int | None = None
         self._writer = _Job()
-        self._publisher = _Job()  # apart, so that a mount's slow uploads hold up no later checkpoint
-        self._parts: dict[int, tuple[Save, Outcome]] = {}  # by step: written or failed, and not yet agreed on
-        self._pending_step = 0
+        self._publisher = _Job()  # a second thread, so that a mount's slow uploads hold up no later checkpoint
+        # By step: this worker's written or failed parts, until the members agree on what becomes of them.
+        self._parts: dict[int, tuple[Save, Outcome]] = {}
+        self._pending_step = 0  # the step whose checkpoint is under way; 0 for none
         self._interrupted_step = 0
         self._interruption = ""  # what the user is told when the next step is saved
         self._failure = 0, ""  # the step of the newest checkpoint that has failed, and what the user was told
@@ -161,6 +162,7 @@ class CheckpointWriter:
             if job.save is not None:
                 parts[job.save.step] = PartReport(job.save.step, state, self._worker)
         is_writing = is_copying or self._writer.save is not None
+        # A worker may have written several parts of one checkpoint; each gets its own report.
         further = [
             parts[step]._replace(number=number)
             for step, (_, outcome) in self._parts.items()
@@ -173,6 +175,7 @@ class CheckpointWriter:
         """Return what the other members are told about this worker's part of a checkpoint: written, or failed."""
         if outcome.part is None:
             return PartReport(outcome.step, PartState.FAILED, self._worker, str(outcome.problem)[:PROBLEM_MAX])
+        # The part's first three fields are its attempt, its number, and the number of parts.
         return PartReport(outcome.step, PartState.WRITTEN, self._worker, "", *outcome.part[:3])
 
     @property
@@ -180,9 +183,10 @@ class CheckpointWriter:
         return f"rank {self._recorder.identity.get('rank', 0)} on {os.uname().nodename}"
 
     def learn(self, step: int, reports: Sequence[Sequence[Any]], *, informs_user: bool) -> None:
-        """Act on the `save_report` of all members, and make `step` due if a checkpoint was lost.
+        """Publish or give up pending checkpoints, according to the `save_report` of all members.
 
-        Call this before `step` is committed.
+        If a worker's failure has cost a checkpoint, `step` is saved in its place, so call this before `step` is
+        committed. `informs_user` is true on the one worker that prints the messages.
         """
         fates = self._follow(decide(reports), informs_user=informs_user)
         lost = fates.lost_step
@@ -198,19 +202,20 @@ class CheckpointWriter:
             self.wait(SETTLING_POLL_S)
             reports, are_late = zip(*gather_json(group, [self.save_report(), deadline.passed()]), strict=True)
             fates = self._follow(decide(reports), informs_user=informs_user)
-            if fates.lost_step > self._failure[0]:  # no further step may come
+            if fates.lost_step > self._failure[0]:  # newer than the last failed one; no later step may replace it
                 self._failure = fates.lost_step, _not_written(fates.lost_step, "a worker has failed meanwhile")
             if fates.are_settled:
                 return True
             if any(are_late):
                 parts = [PartReport(*part) for report in reports for part in SaveReport(*report).parts]
+                # Report only the first part that is unfinished.
                 for part in [part for part in parts if part.state in (PartState.WRITING, PartState.COMPLETING)][:1]:
                     why = f"{part.worker}: it is still being written after {timeout_s:g} s"
                     self._fail(part.step, why, informs_user=informs_user)
                 return False
 
     def _follow(self, fates: Fates, *, informs_user: bool) -> Fates:
-        """Act on the agreed fates: report failures, forget decided parts, and publish a ready checkpoint.
+        """Act on what the members have agreed: report failed checkpoints, forget their parts, publish a ready one.
 
         Only the worker that has written the first part publishes it.
         """
@@ -248,7 +253,7 @@ class CheckpointWriter:
 
     @property
     def last_failure(self) -> str:
-        """The message about the newest checkpoint's failure; empty if it is complete, or its fate is open."""
+        """The message about the newest failed checkpoint; empty if that step or a later one has been saved since."""
         step, message = self._failure
         return message if step > self.saved_step else ""
 
@@ -263,6 +268,7 @@ class CheckpointWriter:
         failure = step, _not_written(step, why)
         if informs_user and failure != self._failure and not self._is_silent:
             self._tell_failure(failure[1])
+        # `_failure` keeps the step and the message of the newest failed checkpoint.
         if step >= self._failure[0]:
             self._failure = failure
 
@@ -299,6 +305,7 @@ class _Job:
         """Return the finished save and its outcome, once; None while it runs, or if there is none."""
         if self.save is None or self.is_running:
             return None
+        # A thread that has raised leaves no outcome; an empty one stands for it.
         ended = self.save, self._outcome or Outcome(step=self.save.step)
         self.save = self._outcome = None
         return ended

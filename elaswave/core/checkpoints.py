@@ -71,6 +71,7 @@ class Checkpoints(CheckpointWriter):
         self.run = run_folder.name if run_folder else f"{utc_stamp(now_s)}-{now_s:.6f}"
         self._job_folder = checked_folder(config, run_folder)
         if self._config.folder and self._job_folder is not None and not folders.is_remote(self._job_folder):
+            # A restarted worker must see the job's checkpoints as they are now, not as they were at the start.
             write_sandbox.file_history.leave_out([f"{self._job_folder}/{start}" for start in OWN_NAMES])
         self._training = 0
         self._keeps_older = False
@@ -133,7 +134,10 @@ class Checkpoints(CheckpointWriter):
 
     @property
     def why_unsaved(self) -> str:
-        """The message about a failed last checkpoint of the job or the script; empty if both are complete."""
+        """The message about a failed last checkpoint of the job or the script; empty if both are complete.
+
+        It is also empty if the user has not asked for checkpoints.
+        """
         return "" if self.keeps_only_last else self.last_failure or self.of_script.last_failure
 
     def set_training(self, number: int) -> None:
@@ -142,6 +146,7 @@ class Checkpoints(CheckpointWriter):
 
     @property
     def folder(self) -> Path | None:
+        """The checkpoint folder of the script's current training; None if the job has none."""
         if self._job_folder is None or not self._config.folder:  # each training has a run folder of its own
             return self._job_folder
         return folders.of_training(self._job_folder, self._training)
@@ -158,7 +163,7 @@ class Checkpoints(CheckpointWriter):
         return Manifest(
             step=step,
             digest=f"{digest:016x}",
-            num_parts=0,
+            num_parts=0,  # filled in when the checkpoint is written
             scalars={},
             shapes=shapes,
             config=member.config.model_dump(mode="json"),
@@ -224,6 +229,7 @@ class Checkpoints(CheckpointWriter):
             log.warning(f"{text}; to resume instead: {self.resume_command(folders.AUTO)}")
 
     def _tell_failure(self, message: str) -> None:
+        """Report a failed checkpoint; it is only a warning if the user has not asked for checkpoints."""
         if not self.keeps_only_last:
             super()._tell_failure(message)
             return
@@ -310,6 +316,7 @@ def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str
     Older checkpoints lack some settings, which are not compared.
     """
     present = {**settings, "training.seed": str(member.config.training.seed)}
+    # `manifest.made` has the `optimizer_settings` of the run that wrote the checkpoint.
     stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
         f"{name} = {value}, this run has {present[name]}"
@@ -337,6 +344,7 @@ def find_undamaged(
     damages: dict[str, str] = {}
     if group.rank == 0:
         with contextlib.suppress(ConfigError):  # all raise it below
+            # This first search only collects the damage of each folder that it looks at.
             find(lambda folder: damages.setdefault(str(folder), check(folder)))
     agreed = gather_json(group, damages)[0]
     chosen = find(lambda folder: agreed.get(str(folder), ""))

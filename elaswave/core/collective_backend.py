@@ -94,6 +94,7 @@ def forming_order(everyone: Group, groups: Sequence[Group]) -> list[Group]:
     ranks = {member: rank for rank, member in enumerate(everyone.members)}
 
     def place(group: Group) -> tuple[int, int, tuple[str, ...]]:
+        # The groups of one axis have the same size, and the same stride between their ranks.
         return group.size, ranks[group.members[1]] - ranks[group.members[0]], group.members
 
     return sorted({group.members: group for group in groups if group.size > 1}.values(), key=place)
@@ -117,21 +118,21 @@ class CollectiveBackend:
         self.is_all_to_all: Callable[[Group], bool] = lambda _: False
         self.partners_in: Callable[[Group], Sequence[int]] = lambda _: ()
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
-        self._unformed: list[Group] = []  # those that wait for their turn to form
+        self._unformed: list[Group] = []  # groups whose process groups have not begun to form
         self.faults = NcclFaults(run_folder)
-        self._why_ruled_out = ""
+        self._why_ruled_out = ""  # why NCCL is off for the rest of the run; empty while it may be used
         self._must_tell_of_ruling = False
-        self._steps_to_prove = 0
-        self._has_compared = False  # since the last commit
-        self._ending: list[TorchGroup] = []
-        self._is_blocked = False  # by too many of these
+        self._steps_to_prove = 0  # for so many more steps, the members compare samples of NCCL's results
+        self._has_compared = False  # such samples were compared since the last commit
+        self._ending: list[TorchGroup] = []  # aborted process groups whose threads may still run
+        self._is_blocked = False  # too many of them still run to form a new one
         self._staging: HostStaging | None = None
-        self._unconfirmed: list[TorchGroup] = []  # those that were in use since the last `confirm`
+        self._unconfirmed: list[TorchGroup] = []  # process groups that were used since the last `confirm`
         self._has_staged = False  # tensors of a device have taken the built-in transport since the last commit
-        self._agreed = False
+        self._agreed = False  # all members have agreed that their process groups are ready
         self._failures = 0
         self._successes = 0
-        self._edits = -1
+        self._edits = -1  # the mesh's `edit_count` for which the process groups were made
         self._members: tuple[str, ...] = ()  # the members that `_failures` were counted for
 
     def carry(
@@ -150,6 +151,7 @@ class CollectiveBackend:
         while self._has_process_groups(everyone, groups, device):
             if outcome := self._run_checked(everyone, device, work):
                 return outcome[0]
+            # A small job goes on over the built-in transport; a large one waits for new process groups.
             if not everyone.is_large:
                 break
         return work(lambda group: self._for_device(group, device))
@@ -198,15 +200,19 @@ class CollectiveBackend:
             self._count_success()
 
     def prove(self, everyone: Group) -> None:
-        """Do as `confirm`, and on probation also compare samples of all results so far. Collective."""
+        """Wait for all enqueued collectives, and in NCCL's first steps also check their results. Collective.
+
+        The members check them by comparing samples. Raises PeerLost if a result may be invalid.
+        """
         self.confirm(everyone)
         if self._steps_to_prove and self._edits == self._mesh.edit_count:
             self._compare_samples(everyone, "")
 
     def _compare_samples(self, everyone: Group, why: str) -> bool:
-        """Return whether all results since the last comparison are right on all members, or else fall back. Collective.
+        """Check NCCL's results since the last check by samples, and return whether they are right. Collective.
 
-        `why` is this member's error, if it had one. Raises PeerLost if doubtful results of `order` may have been used.
+        If they are wrong, or a member had an error, all fall back to the built-in transport. `why` is this member's
+        error, if it had one. Raises PeerLost if unchecked results of asynchronous collectives may have been used.
         """
         groups = [*(self._groups or {}).values()]
         balances = list[Balance]()
@@ -237,14 +243,14 @@ class CollectiveBackend:
             self._unconfirmed = []
             return True
         if any(have_ordered):
-            everyone.barrier()  # all have the verdict before a link closes
+            everyone.barrier()  # all members must know the result before a link closes
             for link in [*self._mesh.links.values()]:
                 link.shut_down()  # the nodes answer with a view, in which the step is repeated
             self._await_view(everyone)
         return False
 
     def note_commit(self) -> None:
-        """Count a committed step towards the end of NCCL's probation, if its results were compared."""
+        """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end."""
         if self._must_tell_of_ruling:  # not earlier, as the output of a restarted worker is hidden until it trains
             self._tell_of_ruling()
         if self._has_compared:
@@ -257,14 +263,14 @@ class CollectiveBackend:
 
     @property
     def is_on_probation(self) -> bool:
-        """Whether NCCL is forming, or has yet to carry its first steps."""
+        """Whether NCCL is not trusted yet: its process groups are forming, or its first results are still checked."""
         is_forming = self._kind is Collectives.NCCL and self._groups is not None and not self._agreed
         return is_forming or self._steps_to_prove > 0
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
-        """Force a new view after a process group that members got from `present`, and used directly, failed here.
+        """Make all members repeat the step in a new view, after a process group has failed in the caller's hands.
 
-        Raises as `order` does.
+        This is for callers that use the process group from `present` directly. Raises as `order` does.
         """
         self._unconfirmed = [*(self._groups or {}).values()]
         self._interrupt_all(everyone, error)
@@ -278,6 +284,7 @@ class CollectiveBackend:
         with suppress(DeadlineExceeded):
             self._await_view(everyone, VIEW_S)  # the usual cause is a failed member
         if groups and not any(group.failure for group in groups):
+            # No member has failed, so declare a process group as failed: that makes the nodes publish a view.
             groups[0].fail(f"{type(error).__name__}: {error}")
             self._count_failure(groups[0].failure)
         self._await_view(everyone)
@@ -289,13 +296,16 @@ class CollectiveBackend:
         raise AssertionError("the wait ends with an error")
 
     def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
-        """Exchange the updated weights of a step, on the backend that reduced its gradients."""
+        """Run `work`, which exchanges a step's updated weights, on the backend that has reduced its gradients.
+
+        If a process group fails, `work` runs again on the built-in transport.
+        """
         if self.is_on and (outcome := self._run_checked(everyone, device, work)):
             return outcome[0]
         return work(lambda group: self._for_device(group, device))
 
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
-        """Return the backend that this step will use for a group, as far as it is known."""
+        """Return the ready process group of `group` on this device, or else `group` itself: the built-in transport."""
         process_group = (
             (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edit_count else None
         )
@@ -418,6 +428,7 @@ class CollectiveBackend:
         while self._exchange_progress(everyone, device):
             pass
         if self._agreed and self._kind is Collectives.NCCL and PROVED_STEPS:
+            # New NCCL groups aren't trusted at once: samples of their results are compared in their first steps.
             self._steps_to_prove = PROVED_STEPS
             for members, group in (self._groups or {}).items():
                 group.proof = RouteProof(group.rank, members)
@@ -431,6 +442,8 @@ class CollectiveBackend:
         local_groups = {_name_of(members): group for members, group in (self._groups or {}).items()}
         states = [group.state for group in local_groups.values()]
         upcoming = [(_name_of(group.members), group.size) for group in self._unformed[:1] if all(states)]
+        # "news" are the new entries of each group's rendezvous store. A group's state is empty while it forms, and then
+        # READY or the text of its error.
         row = {
             "news": {name: entries for name, group in local_groups.items() if (entries := group.new_entries())},
             "states": sorted(set(states)),
@@ -470,7 +483,7 @@ class CollectiveBackend:
         self._successes = 0
         self._unconfirmed = []
         if any(reasons):
-            self._rule_out(everyone, max(reasons))
+            self._rule_out(everyone, max(reasons))  # any nonempty reason, but the same on all members
         elif len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
             self._give_up(everyone, "two workers share a GPU")
 
@@ -481,13 +494,14 @@ class CollectiveBackend:
         self._give_up(everyone, "")
 
     def _tell_of_ruling(self) -> None:
+        """Tell the user that NCCL is off for the rest of the run, if this member has yet to do so."""
         if self._must_tell_of_ruling:
             self._must_tell_of_ruling = False
             self._tell_failure(self._why_ruled_out, FOR_GOOD)
 
     def _give_up(self, everyone: Group, why: str) -> None:
         """Use the built-in transport until the membership changes, and let the first member say why."""
-        self._failures = FAILURES_MAX
+        self._failures = FAILURES_MAX  # at this count, no process group is tried again
         self._fail(why if everyone.rank == 0 else "")
 
     def _can_all_form(self, everyone: Group) -> bool:

@@ -91,6 +91,7 @@ def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], r
     ]
     before = {worker: suspicion for worker, suspicion in agreed.suspicions.items() if worker in members}
     suspicions = _update_suspicions(agreed.paces, before, rows, rules)
+    # A pace is the time of a pass in seconds per unit of work; the last `WINDOW` of them are kept.
     paces = dict(agreed.paces)
     for worker, key, seconds, work in rows:
         pace = seconds / work / _slowness_divisor(suspicions[worker], rules)
@@ -110,8 +111,9 @@ def _update_suspicions(
     rows: Sequence[tuple[str, Pass, float, float]],
     rules: SlownessRules,
 ) -> dict[str, Suspicion]:
-    """Update each member's speed from tuples of (worker id, pass, seconds, work).
+    """Return each member's new straggler status, from its measured times relative to the expected ones.
 
+    `rows` are tuples of (worker id, pass, seconds, work), and `paces` has each pass's earlier seconds per unit of work.
     A new layer's expected time is that of the faster half of the members: if two members share it and one is slow,
     their mean would make neither stand out.
     """
@@ -180,6 +182,7 @@ def message_cost(agreed: AgreedCosts) -> float:
     measured = _measured_costs(agreed)
     if took is None or measured is None:
         return 0.0
+    # The planner's costs are those of one pass, while `measured` sums all kinds of passes.
     return took * len(PASS_KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
 
 

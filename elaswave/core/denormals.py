@@ -22,6 +22,7 @@ def choose_denormals(member: "Member", before: Denormals) -> None:
             member.recorder.emit(Error, message=text)
     member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": treatment})})
     if treatment is Denormals.FLUSH and not member.flushes_denormals:
+        # The member turns flushing off at its end, unless it was on before.
         member.flushes_denormals = not threads.are_flushed()
         threads.flush(True, member.device)
 

@@ -57,8 +57,8 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
         _stop_job(member, group)
     elif not replaced:
         leaving = _next_to_leave(member, group, leaving)
-    if not member.has_stopped:  # a worker that has left can't tell of its parts
-        engine.wait_saved(timeout_s / 4)
+    if not member.has_stopped:  # finish pending checkpoints first: a worker that has left can't report its parts
+        engine.wait_saved(timeout_s / 4)  # both waits together take at most half of the time for a stop
         member.checkpoints.settle_all(group, timeout_s / 4)
     group.barrier()
     if replaced:
@@ -116,7 +116,7 @@ def _stop_job(member: Member, group: Group) -> None:
             advice = f"That step could not be saved. {member.checkpoints.advice()}"
         text = f"stopped after step {member.step}{of_all}. {advice}"
         member.recorder.emit(Stopped, step=member.step, message=text)
-        if not Command.of_this_job().is_elaswave:  # which prints it as its last line
+        if not Command.of_this_job().is_elaswave:  # the `elaswave` command prints this text itself
             log.warning(text)
     member.ownership.release()
 
@@ -179,6 +179,7 @@ def exit_if_unsaved() -> None:
 
     The job doesn't fail earlier for that, as the script may save the model itself.
     """
+    # `sys.last_value` is set if the script has ended with an exception, whose status must stay.
     if (why := failed_saves.get(os.getpid())) is None or getattr(sys, "last_value", None) is not None:
         return
     error = LaunchError(f"the training has finished, but its last {why}")
@@ -213,7 +214,7 @@ def leave_with_block(member: Member, error: BaseException | None) -> None:
 
 
 def is_generator_left_by_choice() -> bool:
-    """Return `is_left_by_choice` for the loop over the calling generator, which is being closed."""
+    """Return whether the loop over the calling generator, which is being closed, was left by `break` or `return`."""
     return is_left_by_choice(sys._getframe(1).f_back)
 
 

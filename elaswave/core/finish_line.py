@@ -25,7 +25,8 @@ class FinishLine:
         self._member = member
         self.attempted_step = 0
         self._epoch = -1
-        self._last_steps: dict[int, tuple[torch.Tensor, PendingMessage]] = {}  # by peer: the number, and its receipt
+        # By peer: the buffer for its last step's number, and the pending receive into it.
+        self._last_steps: dict[int, tuple[torch.Tensor, PendingMessage]] = {}
 
     def wait_for_all(self) -> None:
         """Tell the others that this member has finished its steps, and wait until all have."""
@@ -35,13 +36,13 @@ class FinishLine:
         sends = [world.isend(last_step, peer, FINISHED_TAG) for peer in {*linked, *world.neighbour_ranks}]
         receipts = [self._listen_to(peer)[1] for peer in world.neighbour_ranks]
         world.wait([*sends, *receipts])
-        if world.is_large:
+        if world.is_large:  # in a large job, only some of the members are neighbours
             world.barrier()
 
     def check_not_crossed(self, peers: Iterable[str]) -> None:
         """Raise LaunchError if one of the `peers` that this worker waits for in a step has left the loop."""
         member = self._member
-        if self.attempted_step != member.step + 1 or member.view is None:
+        if self.attempted_step != member.step + 1 or member.view is None:  # this worker is not within a step
             return
         world = member.world()
         for peer, worker_id in enumerate(world.members):

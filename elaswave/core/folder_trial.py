@@ -67,7 +67,10 @@ class Verdict(NamedTuple):
 
 
 def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
-    """Yield the gravest problem of each folder that has one."""
+    """Yield the gravest problem of each folder, from what the nodes have found when they tested it.
+
+    A verdict's last field says whether the job is refused, or only warned.
+    """
     for folder in dict.fromkeys(finding.folder for finding in findings):
         of_folder = [finding for finding in findings if finding.folder == folder]
         setting = of_folder[0].setting
@@ -122,6 +125,7 @@ class FolderTrial:
         has_other_nodes = len({*nodes}) > 1
         own_findings = self._try_places(has_writer=has_writer, leaves_marks=has_other_nodes) if speaks_for_node else []
         rows = chain.from_iterable(_gather(group, own_findings))
+        # JSON has turned the named tuples into lists.
         findings = [Finding._make([*row[:-1], Abilities(*row[-1])]) for row in rows]
         _follow([*judge(findings)], informs_user=own_index == 0)
         if has_other_nodes:
@@ -130,7 +134,7 @@ class FolderTrial:
     def is_shared(self, group: Group, folder: Path, timeout_s: float) -> bool:
         """Tell whether all members see, each in its `folder`, a file that the first one writes. Collective."""
         mark = gather_json(group, self._leave_mark(folder) if group.rank == 0 else "")[0]
-        if not mark:  # whoever writes there next learns why
+        if not mark:  # the folder can't be written; the next real write there reports why
             return True
         deadline = Deadline(min(timeout_s, SEEN_S))
         while True:
@@ -176,7 +180,7 @@ class FolderTrial:
         thread = threading.Thread(target=try_each, name="folder trial", daemon=True)
         thread.start()
         thread.join(ANSWER_S)
-        return [*findings]
+        return [*findings]  # a copy, as the thread may still be running
 
     def _leave_mark(self, folder: Path | None) -> str:
         """Write a small file for other nodes to look for, and return its path; empty if none was written."""

@@ -204,7 +204,7 @@ def config_identity(config: Config) -> dict[str, str]:
     backend = resolve(
         config.elasticity.collectives, choose(config.training.device, 0)
     )  # members agree on when to use it
-    recheck = config.elasticity.model_dump(include={"recheck"}, exclude_defaults=True)  # all check in the same steps
+    recheck = config.elasticity.model_dump(include={"recheck"}, exclude_defaults=True)  # it must be equal, too
     return (
         {f"elasticity.{key}": json.dumps(value) for key, value in recheck.items()}
         | ({} if backend is Collectives.LINKS else {"elasticity.collectives": json.dumps(backend)})

@@ -68,6 +68,7 @@ class SoloClient:
         return self._view
 
     def wait_for_local_rank(self, until: object = None) -> tuple[int, bool]:
+        """Return the local rank at once, and False, as no other process has held it before."""
         return int(os.environ.get("LOCAL_RANK", "0")), False
 
     @property
@@ -126,10 +127,10 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if this_worker.is_unedited:
         exemptions.install()
-    if (stay := end_stay()) is None:
+    if (stay := end_stay()) is None:  # the script's first training; later ones keep its connections
         connections = connect(config)
         if config.elasticity.recheck and isinstance(connections[0], NodeClient) and not this_worker.lacks_gpu:
-            entry.burn_in()  # now, while a spare is idle; to describe torch's build starts CUDA's driver
+            entry.burn_in()  # test the CPU while a spare is idle; not before it has a GPU, as this starts CUDA's driver
         this_worker.has_finished = False
         return Member(config, *connections, recorder or Recorder(), probe)
     this_worker.has_finished = False
@@ -141,7 +142,10 @@ _joined_client: NodeClient | None = None
 
 
 def wait_for_local_rank(until: Callable[[], bool] = lambda: False) -> None:
-    """Block a spare until it replaces a worker: a framework is about to use its rank and device."""
+    """Block a spare until it replaces a worker, or `until` is true; exit if the job ends without needing it.
+
+    Call this before a framework uses the process's rank and device.
+    """
     global _client_with_rank
     client = _joined_client or _client_with_rank
     if client is None:

@@ -35,6 +35,7 @@ def patience_s(
     """
     if not settings.hang_factor:
         return 0.0
+    # The limit for work whose duration can't be predicted.
     unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
     # after the commit the script runs, which may evaluate or write for minutes
     if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or isinstance(point, Phase):
@@ -55,13 +56,13 @@ class Liveness:
         self._client = client
         self.check_peers: Callable[[Iterable[str]], None] = lambda peers: None
         self._steps_s: deque[float] = deque(maxlen=REMEMBERED)
-        self._where = ""
+        self._where = ""  # the worker's place in its step, for messages
         self._waiting = False
-        self._losses = 0
+        self._losses = 0  # how many failures the step after `_step` has had
         self._step = -1
         self._shapes = set[Hashable]()
         self.is_last = False
-        self._is_new = False
+        self._is_new = False  # the next batch has a new shape, so it may be compiled
 
     def note_point(self, step: int, point: StepPart | Phase) -> None:
         """Report that the worker has reached a point of the step after `step`, with the timeout for the next one."""

@@ -61,7 +61,7 @@ Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all wor
 
 def _is_first_process(client: "Client") -> bool:
     """Return whether this process is the main worker before the training begins; without a launcher, it is."""
-    is_alone = client.fileno() is None
+    is_alone = client.fileno() is None  # only a launched worker has a socket to an agent
     return is_alone or arrival.starts_as_main()
 
 
@@ -260,7 +260,7 @@ class Member:
     @property
     def _computes_elsewhere(self) -> bool:
         """Whether this worker has chosen a device other than the CPU."""
-        return "device" in vars(self) and self.device != device.CPU
+        return "device" in vars(self) and self.device != device.CPU  # reading the cached property would choose one
 
     def device_usage(self) -> Usage:
         """Return the device's name, memory and utilization for a step's event; empty if no device was chosen yet."""
@@ -283,6 +283,7 @@ class Member:
             exit_report.send(error)  # once the job has ended, the agent kills a worker that has not joined
         status = exit_status_of(error)
         is_own_failure = this_worker.lacks_state and status is None  # the others have passed this place of the script
+        # With `bars_place`, no other worker gets this one's place; with `lasting`, a restart would fail alike.
         if isinstance(error, Faulty) or (status == EXIT_DIFFERS and not this_worker.lacks_state):
             self.client.report_error(report_of(error).error, bars_place=True)
         elif status not in (EXIT_FENCED, EXIT_DIFFERS) and not is_own_failure:
@@ -335,6 +336,7 @@ class Member:
     def _on_view(self, view: View) -> None:
         """Store a view that has just arrived, and interrupt the current work if the view invalidates it."""
         self.has_had_main |= bool(view.main)
+        # If the main worker's successor already has a free device, pause until it has joined.
         has_device = view.successor is not None and view.member(view.successor.replaces) is None
         if has_device and self.engine.takes_newcomers:  # the main worker's successor takes part in the interrupted step
             view = replace(view, paused=True)
@@ -343,7 +345,7 @@ class Member:
         if interrupting_epoch is not None:
             self.mesh.interrupt(interrupting_epoch)
         elif view.member(self.client.worker_id) is not None:
-            self.mesh.report_broken_links()  # the primary forgets complaints with every view, and this one mends none
+            self.mesh.report_broken_links()  # again: the primary forgets such reports with every view
         self.engine.note_view(view)
 
     @property
@@ -372,10 +374,12 @@ class Member:
         return self.replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
+        """Return the number of the newest membership view that this worker has received."""
         return self.views.newest_epoch
 
     @property
     def entered_epoch(self) -> int:
+        """The number of the last membership view that this worker has begun to enter; 0 before the first."""
         return self.views.entered_epoch
 
     def world(self) -> Group:
@@ -385,7 +389,7 @@ class Member:
         """Report progress to the agent, and trigger an injected fault that is due at this point."""
         self.liveness.note_point(self.step, point)
         if self._probe is not None:
-            self._probe(self.step + 1, str(point), self)
+            self._probe(self.step + 1, str(point), self)  # `self.step` is the last committed one
 
     @contextmanager
     def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:

@@ -47,10 +47,10 @@ class Ownership:
     def __init__(self, client: "Client", run: str) -> None:
         self._client = client
         self._run = run
-        self._folders: dict[Path, Path] = {}  # by the place of their records
+        self._folders: dict[Path, Path] = {}  # the checkpoint folders, by the folder of their lease records
         self._threads: dict[Lease, threading.Thread] = {}
         self._stopping = threading.Event()
-        self._releases = False
+        self._releases = False  # the threads give up their leases when they stop
         self._has_rank = False
 
     @property
@@ -80,11 +80,11 @@ class Ownership:
         Raises NotOwner if another job uses a folder; without `waits`, a later step raises it.
         """
         self._has_rank = True
-        lease.held.clear()  # of a job that the script has abandoned
+        lease.held.clear()  # forget the leases of an earlier job that the script has abandoned
         tried = dict(self._start(records, folder) for records, folder in self._folders.items())
         for held, event in tried.items() if waits else ():
             if not event.wait(STORAGE_TIMEOUT_S) and held.has_waited:
-                event.wait(held.timing.expiry_s)
+                event.wait(held.timing.expiry_s)  # the thread is waiting for another job's lease to expire
         self.check()
 
     def _start(self, records: Path, folder: Path) -> tuple[Lease, threading.Event]:
@@ -177,5 +177,6 @@ class Ownership:
         return sorted({os.getpid(), *(member.pid for member in members)}) if len(machines(members)) == 1 else []
 
     def _tell_user(self, message: str, level: int = logging.INFO) -> None:
+        """Log a message on the first member only, so that the user sees it once."""
         if self._client.worker_id in self._client.newest_view.worker_ids()[:1]:
             log.log(level, message)

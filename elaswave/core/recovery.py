@@ -140,6 +140,7 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
     engine = member.engine
     own_version = engine.costs_version()
     flags = member.has_deferred_leave, member.has_had_main, successor.has_main_setup()
+    # Each member's row has three parts: the flags, the version of its cost model, and its timings.
     rows = gather_rows(member.world(), [*flags, *own_version, *member.timings.row(member.step)])
     are_leaving, had_main, have_setup = zip(*(row[: len(flags)] for row in rows), strict=True)
     member.leavers = {*compress(view.worker_ids(), are_leaving)}

@@ -44,9 +44,9 @@ class Timings:
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self._now = clock.monotonic
         self._steps_s = deque[float](maxlen=REMEMBERED)
-        self._shrinks_s = deque[float](maxlen=REMEMBERED)
-        self._admits_s = deque[float](maxlen=REMEMBERED)
-        self._arrivals_s = deque[float](maxlen=REMEMBERED)
+        self._shrinks_s = deque[float](maxlen=REMEMBERED)  # durations of recoveries from a failure
+        self._admits_s = deque[float](maxlen=REMEMBERED)  # durations of recoveries that have added a worker
+        self._arrivals_s = deque[float](maxlen=REMEMBERED)  # times from a failure until the rank was filled again
         self._vacant_since_s: dict[int, float] = {}  # by rank
         self._newest_view: View | None = None
         self.is_loop_left = False

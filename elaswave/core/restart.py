@@ -62,6 +62,7 @@ class Restart:
     """
 
     def __init__(self, member: "Member") -> None:
+        """Read the restart request for which this process was started, if any; without a launcher there is none."""
         self._member = member
         self._folder = None if member.client.fileno() is None else arrival.first_folder()
         request = patient_reads.wait_out(self._read_request)
@@ -117,7 +118,10 @@ class Restart:
         write_file(self._folder / GOING_BACK_FILE, json.dumps(asdict(request)))
 
     def follow_others(self) -> None:
-        """End this process if others have asked for a restart while it was interrupted, or had no state yet."""
+        """End this process for a restart, if other workers have requested one that it doesn't know of yet.
+
+        It misses a request while it is interrupted, or has no state.
+        """
         if outages.attempt(self._read_request, None) not in (None, self.request):  # no recovery waits for storage
             self.end_process()
 

@@ -40,6 +40,7 @@ def connect_to_launcher() -> None:
     arrival.sandbox_if_successor()
     if folder := os.environ.get(RUN_FOLDER_VARIABLE):
         if training := stay.next_training():
+            # Each later training of the script gets its own run folder, and its own W&B run.
             later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER_TRAINING}{training + 1}"
             os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:

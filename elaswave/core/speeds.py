@@ -61,6 +61,7 @@ class Speeds:
         self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
         """Merge all members' timings from a step's commit into the cost model; `spares` has each `spares_report`."""
+        # A row is the number of ready spares on the member's node, followed by the member's timings.
         timings = merge_timings([row[1:] for row in spares], member.config.training.steps)
         self.standby = timings, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
@@ -77,6 +78,7 @@ class Speeds:
         own_version = Speeds.version(self)  # without what a subclass adds
         if all(list(row) == own_version for row in rows):
             return False
+        # The latest step; on a tie, the lowest rank.
         newest = max(range(len(rows)), key=lambda index: (rows[index][0], -index))
         world = member.world()
         gathered = gather_json(world, to_json(self.agreed) if world.rank == newest else None)
@@ -109,7 +111,7 @@ class Speeds:
             return None
         worker_id = max(candidates, key=lambda worker: (slow[worker], worker))
         others = {worker: factor for worker, factor in slow.items() if worker != worker_id}
-        unit_s = timings.step_s / now(slow)
+        unit_s = timings.step_s / now(slow)  # converts the results of `now` and `best` to seconds
         known_s = [seconds for seconds in (timings.admit_s, timings.shrink_s) if seconds is not None]
         outlook = Outlook(
             steps_left=timings.steps_left,

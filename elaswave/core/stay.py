@@ -27,7 +27,7 @@ class Stay:
     client: NodeClient
     mesh: Mesh
     views: WorkerViews
-    offer: Offer  # with which this process has joined, or will
+    offer: Offer  # the digest and settings with which this process has joined, or will
     last_recovery: "Recovery | None"
     engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
@@ -37,7 +37,7 @@ class Stay:
     @property
     def worker_ids(self) -> tuple[str, ...]:
         """The ids of the workers that have ended the training, in the order of their group."""
-        return self.successors[1:]
+        return self.successors[1:]  # the first entry repeats the main worker
 
     def gone(self) -> frozenset[str]:
         """Return the ids of the other workers that have failed or ended since the training."""
@@ -51,6 +51,7 @@ class Stay:
             return True
         if view is None or view.main or not self.has_state:
             return False
+        # The main worker is gone, so the first of its successors that is still a member takes over.
         return next(filter(view.member, self.successors), None) == self.client.worker_id
 
 
@@ -63,7 +64,8 @@ def begin_stay(stay: Stay) -> None:
     """Keep this process a member of the job after a training, until the next training or the script's end."""
     global _stay
     stay.client.report_training_ended()
-    stay.client.on_view = partial(_note_view, stay.views, stay.mesh)  # the member's would keep the job in memory
+    # The member's own callback would keep the finished training in memory.
+    stay.client.on_view = partial(_note_view, stay.views, stay.mesh)
     stay.mesh.watcher = None
     _stay = stay
     this_worker.has_finished = stay.has_state

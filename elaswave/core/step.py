@@ -104,6 +104,7 @@ def record_commit(member: Member, result: StepResult) -> None:
     this_worker.steps_trained += not this_worker.is_accumulating
     member.collective_backend.note_commit()
     steps_trained = this_worker.steps_trained
+    # Only in its first steps may an unedited script still fall back to a plain run.
     if this_worker.awaits_nccl or 0 < steps_trained <= FALLBACK_STEPS_MAX <= max(result.number, steps_trained):
         _end_probation_if_due(member)
     member.restart.note_commit()
@@ -118,7 +119,10 @@ def record_commit(member: Member, result: StepResult) -> None:
 
 
 def _end_probation_if_due(member: Member) -> None:
-    """End the job's probation after its first steps, unless that of NCCL goes on and a fallback would lose little."""
+    """End the probation: the first steps, in which a failing job may start over as under plain torchrun.
+
+    It goes on while NCCL's first results are still being checked, unless starting over would lose much work.
+    """
     has_much_to_lose = (
         this_worker.has_earlier_work
         or this_worker.steps_trained >= NCCL_PROBATION_STEPS_MAX
@@ -135,7 +139,8 @@ def _end_probation_if_due(member: Member) -> None:
 def exchange_reports(member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None) -> Reports:
     """All-gather the members' reports, once per step.
 
-    The inputs of `change_members` travel along: the newest view that all know, and who wants to leave.
+    Three values for `change_members` are put before each report, and removed again: the member's newest view (0),
+    whether it wants to leave (1), and the signal that its node has got (2).
     """
     gather = gather or partial(exchange, group)
     rows, summaries = gather([member.newest_epoch(), member.client.is_leaving, member.client.node_signal, *report])

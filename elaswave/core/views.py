@@ -99,9 +99,11 @@ class WorkerViews:
         this_worker.epoch = view.epoch
 
     def note_recovered(self) -> None:
+        """Record that the recovery into the current view is complete, and forget the views up to that one."""
         self.is_recovered = True
         self.newer = [view for view in self.newer if view.epoch > self.entered_epoch]
 
     def at_boundary(self, agreed_epoch: int) -> View | None:
+        """Return the view to enter between two steps, or None; all members have the views up to `agreed_epoch`."""
         assert self.current is not None
         return at_boundary(self.current, self.newer, agreed_epoch)

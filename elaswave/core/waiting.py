@@ -49,10 +49,11 @@ class ReplacementWait:
     def __init__(self, member: "Member", survivors: Callable[[], Group], patience_s: float | None = None) -> None:
         self._member = member
         self._survivors = survivors
-        self.on_review: Callable[[Review], None] = lambda _: None  # all survivors call it, so it may be collective
+        # Called on all survivors after each round of the wait, so it may be collective.
+        self.on_review: Callable[[Review], None] = lambda _: None
         self._patience_s = patience_s
         self._since_s = None if patience_s is None else member.recorder.clock.monotonic()
-        self._informs_user = False  # it has waited longest; the first worker may be a replacement that came meanwhile
+        self._informs_user = False  # true on the survivor that has waited longest, as rank 0 may have just joined
 
     @classmethod
     def to_save_time(cls, member: "Member", patience_s: float) -> Self:
@@ -88,7 +89,7 @@ class ReplacementWait:
         Collective.
         """
         member = self._member
-        is_needed = self._patience_s is None
+        is_needed = self._patience_s is None  # the job can't go on without them; otherwise waiting only saves time
         while True:
             review = self.review_between_steps(reason, is_coming=is_needed or bool(member.client.coming_ranks))
             if not is_needed:  # all members have taken part
@@ -175,5 +176,5 @@ def poll_views(member: "Member") -> None:
 def show_progress(member: "Member") -> None:
     """Report progress to the agent and the peers, so that a member that waits isn't taken for hung."""
     if not member.has_finished:
-        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # this point has the longest timeout
     member.mesh.announce_progress()

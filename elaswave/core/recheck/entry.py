@@ -92,6 +92,7 @@ def check_entry(member: "Member", view: View) -> None:
     """
     if (path := _bar_against(member)) is not None:
         raise Faulty(f"the device has corrupted data earlier in this run; to use it again, delete {path}")
+    # An entry is "<fingerprint of the host> <digest>". Only hosts with the same fingerprint are compared.
     rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
     own_kind = rounds[member.client.worker_id][0]
     digests = {worker_id: digest for worker_id, (kind, _, digest) in rounds.items() if kind == own_kind}
@@ -117,9 +118,10 @@ def check_entry(member: "Member", view: View) -> None:
 
 
 def bar_device(member: "Member") -> None:
-    """Exclude this device for agents that start later; this worker's agent knows already.
+    """Write the file that excludes this worker's faulty device from the run, for agents that start later.
 
-    The file names the other agents of the job: on CPUs, one on the same host has the same local ranks.
+    The file lists the job's other agents, to which it doesn't apply: CPU workers are named by host and local rank, and
+    another agent on the same host has the same local ranks.
     """
     if member.run_folder is None:
         return

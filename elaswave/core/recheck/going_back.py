@@ -78,7 +78,10 @@ class GoingBack:
             self.digests.put(step, digest)
 
     def note_start(self, digest: int | None) -> None:
-        """Record the digest of the initial state; None if a restart of the script would not reproduce it."""
+        """Record the digest of the initial state, or, after a rollback to step 0, compare it with the recorded one.
+
+        `digest` is None if a restart of the script would not reproduce that state.
+        """
         if self.search is None and digest is not None:
             self.digests.put(0, digest)
         elif self.search is not None and self.search.origin == 0:
@@ -114,6 +117,7 @@ class GoingBack:
         if not speaks:
             return
         is_proved = search.proves_origin(first_wrong)
+        # `search.joined` is the last step without the faulty worker, and `search.origin` the step rolled back to.
         doubtful_from = None if is_proved else search.joined + 1
         if search.has_other_start:
             doubtful_from = 1

@@ -62,8 +62,8 @@ class Docket:
     """The state of the checks, the same on all members.
 
     Attributes:
-        forced_steps: the steps that are checked whatever is drawn.
-        newcomers: by the id of a new worker, the step in which it is checked whatever is drawn.
+        forced_steps: the steps that are checked whatever the random schedule says.
+        newcomers: by the id of a new worker, the step in which it is checked in any case.
         inquiry: the number of the batch of the current pass on which workers disagree.
         expelled_in: the step in which the last faulty worker was found; 0 if none was.
     """
@@ -76,6 +76,7 @@ class Docket:
     expelled_in: int = 0
 
     def newcomers_in(self, step: int) -> list[str]:
+        """Return the ids of the new workers whose results are checked in this step."""
         return [worker_id for worker_id, checked_in in self.newcomers.items() if checked_in == step]
 
     def forces(self, step: int) -> bool:
@@ -131,12 +132,19 @@ class Ruling:
 
 
 class Referee:
+    """Runs one worker's checks for silent data corruption.
+
+    A `Verdict` names the cause of a mismatch and the suspects. A `Finding` adds which result was wrong, and a `Ruling`
+    says what the job does about it.
+    """
+
     def __init__(self, member: Member) -> None:
         self._member = member
         self.going_back = GoingBack(member)
+        # The state of the checks, the same on all members.
         self.docket = Docket(expelled_in=self.going_back.expelled_in)
         self._joined_after = 0  # the last step that was committed without this worker
-        self._is_late = False
+        self._is_late = False  # the others have trained before this worker joined
 
     # -- what is checked ---------------------------------------------------------------------------------------
 
@@ -147,7 +155,7 @@ class Referee:
 
     @property
     def share(self) -> float:
-        """The share of batches that are computed twice."""
+        """The fraction of batches that are computed twice to detect silent data corruption; 0 if the checks are off."""
         member = self._member
         is_on = are_checks_on(member, is_on_cpu=member.device == device.CPU)
         return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
@@ -186,6 +194,7 @@ class Referee:
         self._note_own_start(is_late=False)
 
     def force_next_step(self) -> None:
+        """Make the workers recheck batches in the next step, whatever the random schedule says."""
         self.docket = self.docket.forcing(self._member.step + 1)
 
     def note_newcomers(self, worker_ids: Iterable[str], step: int) -> None:
@@ -202,6 +211,7 @@ class Referee:
         return [asdict(self.docket), search and asdict(search)]
 
     def adopt_rulings(self, rulings: Sequence[Any]) -> None:
+        """Take over the state of the corruption checks and of a rollback from another worker's `rulings_so_far`."""
         docket, search = rulings
         self.docket = Docket(**docket)
         self.going_back.search = search and Search(**search)
@@ -231,7 +241,7 @@ class Referee:
         search = self.going_back.search
         self._joined_after = (
             search.joined if search and not is_late else self._member.step
-        )  # the devices were there before
+        )  # a worker that a rollback has restarted uses a device that has computed the earlier steps, too
 
     def compare_sums(self, workers: Workers, own_digests: SumDigests) -> Finding | None:
         """Check by digests that the gradients were summed correctly; return who is suspect, or None. Collective."""
@@ -254,12 +264,14 @@ class Referee:
             needs_proof: a wrong result may have other causes here than the processor, as on the main worker.
         """
         own_row = evidence and [evidence.team, asdict(self._testify(evidence, needs_proof=needs_proof))]
+        # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
         teams = dict[str, list[Testimony]]()
         for team, facts in filter(None, workers.gather("testifies", own_row)):
             teams.setdefault(team or facts["worker_id"], []).append(Testimony(**facts))
         if not teams:
             return None
         reference = reference_of([team[0] for team in teams.values()])
+        # The team with the most common result is the reference for the others' recorded operations.
         witnesses = next(team for team in teams.values() if team[0] is reference)
         differences = self._compare_operations(workers, evidence, [witness.worker_id for witness in witnesses])
         compared_teams = [
@@ -325,7 +337,7 @@ class Referee:
         )
 
     def force_checks(self, workers: Workers, step: int) -> Ruling:
-        """Return a ruling that makes each worker check another one when the pass is recomputed."""
+        """Return the decision to recompute `step` with checks: each worker also computes a batch of another one."""
         return replace(self.set_inquiry(workers, None), docket=self.docket.forcing(step))
 
     def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
@@ -339,6 +351,7 @@ class Referee:
         assert ruling.suspect is not None
         cause = finding.verdict.cause
         last = self._member.step
+        # Wrong weights are found in the step that made them if every step is checked, so earlier steps are right.
         is_found_at_once = finding.subject is Subject.WEIGHTS and chance_of_check >= 1
         has_spoiled_steps = not is_found_at_once and ruling.suspect.joined < last
         if ruling.ends_job or cause not in LEAVING or not has_spoiled_steps:
@@ -346,6 +359,7 @@ class Referee:
         search = Search(joined=ruling.suspect.joined, last=last, origin=last)
         if cause is Cause.NEW_WORKER or not all(workers.gather("may go back", steps_repeat)):
             return replace(ruling, search=search)
+        # A strike is an earlier step in which the suspect had a mismatch that didn't repeat.
         first_strike = min(self.docket.strikes.get(finding.verdict.suspects[0], ()), default=finding.step)
         distance = first_distance(chance_of_check, finding.step - first_strike)
         checkpoint = self._agree_on_checkpoint(workers, ruling.speaker, search, distance)
@@ -415,9 +429,10 @@ class Referee:
     # -- and enforce it ----------------------------------------------------------------------------------------
 
     def enforce(self, workers: Workers, ruling: Ruling) -> None:
-        """Enforce a ruling. If this returns, the training continues here, and the current pass is recomputed.
+        """Carry out the workers' joint decision on a wrong result: tell the user, expel suspects, or roll back.
 
-        Raises Differs or Faulty in workers that leave, CorruptState if the job can't continue, SystemExit to roll back.
+        If this returns, the training continues here, and the current pass is recomputed. Raises Differs or Faulty in
+        workers that leave, and CorruptState if the job can't continue. For a rollback, the process exits.
         """
         member = self._member
         speaks = ruling.speaker == member.client.worker_id

@@ -43,7 +43,7 @@ def is_drawn(seed: int, step: int, chance: float) -> bool:
 
 def drawn_batch(seed: int, step: int, num_batches: int) -> int:
     """Return the number of the batch that is computed again in a checked step; all members draw the same."""
-    return _draw(seed, step, 1) % num_batches
+    return _draw(seed, step, 1) % num_batches  # the 1 makes this independent of `is_drawn`
 
 
 def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: float, *, is_forced: bool) -> Checks:
@@ -56,6 +56,7 @@ def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: f
     if not is_forced and not is_drawn(seed, step, chance_of_check(share, num_batches, num_workers)):
         return NO_CHECKS
     num_owners = min(num_workers, num_batches)
+    # Each worker checks the one `distance` places after it. The 0 and the 1 select independent random streams.
     distance = 1 if is_forced else 1 + _draw(seed, step, 0) % max(1, num_owners - 1)
     batches = []
     for turn in range(num_workers):

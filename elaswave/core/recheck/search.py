@@ -50,8 +50,10 @@ class Search:
     def proves_origin(self, first_wrong: int | None) -> bool:
         """Return whether the checkpoint rolled back to counts as correct, given the first repeated step that differs.
 
-        An older fault with n corrupted results has all of them in the second half with the probability 2**-n. If no
-        step differs, the fault is rarer than these steps, and nothing is known of earlier ones.
+        It does if it is older than the faulty worker, or if the first half of the repeated steps was right: a fault
+        that began before the checkpoint would put all its n corrupted results into the second half only with the
+        probability 2**-n. If no step differs, the fault is rarer than these steps, and nothing is known of earlier
+        ones.
         """
         if self.has_other_start:
             return False

@@ -63,6 +63,7 @@ class Testimony:
 
     @property
     def is_steady(self) -> bool:
+        """Whether this worker got the same gradients each time that it repeated the batch."""
         return len(set(self.repeated)) == 1
 
     def agrees_with(self, other: "Testimony") -> bool:
@@ -148,10 +149,11 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
     dissenters = [testimony for testimony in testimonies if not testimony.agrees_with(reference)]
     if not dissenters:
         return None
-    if not reference.is_steady:
+    if not reference.is_steady:  # no worker can repeat its own result
         return Verdict(Cause.KERNEL, _ids(dissenters))
     if all(dissenter.machine != reference.machine for dissenter in dissenters):
         return Verdict(Cause.MACHINE, _ids(dissenters))
+    # If the dissenters never get the reference's result, their recorded operations may tell why.
     if all(reference.repeated[0] not in dissenter.repeated for dissenter in dissenters):
         if any(dissenter.divergence is Divergence.OPERATIONS for dissenter in dissenters):
             return _judge_scripts(testimonies, dissenters)
@@ -184,9 +186,9 @@ def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testim
 def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
     """Return the verdict for workers on which some operation has given other results for the same arguments."""
     suspects = _ids(dissenters)
-    if strikes.keys() - set(suspects):
+    if strikes.keys() - set(suspects):  # other workers had mismatches, too, so the hardware isn't to blame
         return Verdict(Cause.KERNEL, suspects)
-    if len(dissenters) == 1 and len(testimonies) > 2:
+    if len(dissenters) == 1 and len(testimonies) > 2:  # at least two workers outvote one
         return Verdict(Cause.PROCESSOR, suspects)
     if all(dissenter.is_new for dissenter in dissenters):
         return Verdict(Cause.NEW_WORKER, suspects)
@@ -212,6 +214,8 @@ def strikes_until_faulty(num_workers: int) -> int:
     """Return how many transient mismatches of one worker alone make it count as faulty; see `FALSE_ALARM`."""
     if num_workers == 1:
         return STRIKES_ALONE
+    # After the first, each random mismatch hits the same worker with the chance 1 / num_workers. The rounding keeps a
+    # float's error from raising the ceiling.
     return 1 + math.ceil(round(math.log(1 / FALSE_ALARM, num_workers), 9))
 
 
@@ -220,7 +224,7 @@ def outvoted(digests: Sequence[str]) -> int | None:
 
     A digest that isn't known is empty.
     """
-    votes = Counter(filter(None, digests)).most_common()
+    votes = Counter(filter(None, digests)).most_common()  # pairs of digest and count, the majority first
     if len(votes) != 2 or votes[0][1] < 2 or votes[1][1] != 1:
         return None
     return digests.index(votes[1][0])
