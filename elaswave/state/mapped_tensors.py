@@ -65,6 +65,7 @@ def _has_foreign_memory(tensor: torch.Tensor) -> bool:
 
 
 def _is_one_block(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a plain, nonempty and contiguous one on the CPU."""
     is_plain = tensor.is_cpu and tensor.layout is torch.strided and not hasattr(tensor, "__tensor_flatten__")
     return is_plain and tensor.numel() > 0 and tensor.is_contiguous()
 

@@ -61,7 +61,7 @@ def renormalize_in_shard(
     for start, stop in ranges:
         for first, last in intersect([(start, stop)], [bounds]):
             first_row, skipped = divmod(first - bounds[0], width)
-            end_row = -((bounds[0] - last) // width)
+            end_row = -((bounds[0] - last) // width)  # divides by the width, rounding up
             factors = row_factors[first_row:end_row].float().repeat_interleave(width)
             shard[offset + first - start : offset + last - start] *= factors[skipped : skipped + last - first]
         offset += stop - start

@@ -50,6 +50,7 @@ class Streams:
         out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
         for row, sample in zip(out, self._samples, strict=True):
+            # Each 64-bit word gives four 16-bit values.
             words = self._random_words(key_of(self._seed, self.step, sample, layer, site), -(-size // 4))
             np.less(words.view(np.uint16)[:size], threshold, out=row)
         return torch.from_numpy(out).view(shape)
@@ -78,13 +79,13 @@ class Streams:
         """Start the stream with this key; setting the state is cheaper than creating a generator."""
         self._state["state"]["key"][:] = (key, 0)
         self._state["state"]["counter"][:] = 0
-        self._state["buffer_pos"] = 4
+        self._state["buffer_pos"] = 4  # marks Philox's buffer of four words as used up
         self._philox.state = self._state
 
 
 def key_of(*parts: int) -> int:
     """Hash a sequence of integers to 64 bits, by a chain of splitmix64."""
-    key = 0x243F6A8885A308D3
+    key = 0x243F6A8885A308D3  # an arbitrary start: digits of pi
     for part in parts:
         key = mix(key ^ (part & ((1 << 64) - 1)))
     return key

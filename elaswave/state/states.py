@@ -232,11 +232,12 @@ class ShardedLeaf(NamedTuple):
 
     @property
     def is_divided(self) -> bool:
+        """Whether tensor parallelism splits this tensor, so that each worker of the layer has a different part."""
         return self.partners > 1 and self.divided_dim not in (None, WHOLE)
 
     @property
     def partner_shape(self) -> tuple[int, ...]:
-        """The shape of what one partner has."""
+        """The shape of one tensor-parallel worker's part, before data parallelism shards its rows."""
         return tuple(
             size // self.partners if axis == self.divided_dim else size for axis, size in enumerate(self.shape)
         )
@@ -247,7 +248,7 @@ class ShardedLeaf(NamedTuple):
 
     @property
     def num_bytes(self) -> int:
-        """Bytes of what one partner has."""
+        """The bytes of one tensor-parallel worker's part, before data parallelism shards its rows."""
         return self.partner_shape[0] * self.row_bytes
 
     def mark(self, number: int) -> tuple[Any, ...]:
@@ -257,6 +258,7 @@ class ShardedLeaf(NamedTuple):
 
 
 def is_mark(value: Any) -> bool:
+    """Return whether a value is the placeholder of a sharded tensor in a state; see `ShardedLeaf.mark`."""
     return type(value) is tuple and value[:1] == (ROWS,)
 
 
@@ -270,7 +272,7 @@ def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
 
 
 def marked_leaves(state: Any) -> tuple[ShardedLeaf, ...]:
-    """Return the leaves that the marks in a state describe, in order of their numbers."""
+    """Return the descriptions of the sharded tensors that have placeholders in a state, in order of their numbers."""
     leaves = dict[int, ShardedLeaf]()
     replace_marks(state, leaves.__setitem__)
     return tuple(leaves[number] for number in sorted(leaves))
@@ -328,7 +330,8 @@ def _tensors_in(skeleton: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tup
     if kind == "tensor":
         yield path, [body, *more]
     elif kind == "dict":
-        for key, item in body if more == [None] else [([], more[0]), *body]:  # no key is a list
+        # An OrderedDict's attributes, `more[0]`, come first, under the key `[]`, which no real key equals.
+        for key, item in body if more == [None] else [([], more[0]), *body]:
             yield from _tensors_in(item, (*path, key))
     elif kind in ("list", "tuple"):
         for index, item in enumerate(body):
@@ -561,7 +564,7 @@ def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
 
     `replace` gets them in order, many at a time.
 
-    This runs in every step of a sharded job while its device waits, so Python does nothing for each tensor of a table.
+    This runs in every step of a sharded job while its device waits, so it avoids a Python call for each tensor.
     """
     if isinstance(state, torch.Tensor):
         (replaced,) = replace([state])
@@ -597,11 +600,11 @@ def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAl
     choices = [*conditions]
     parts = [*compress(values, map(not_, choices))], [*compress(values, choices)]
     results = [iter(function(part) if part else ()) for function, part in zip((if_false, if_true), parts, strict=True)]
-    return [*map(next, map(results.__getitem__, choices))]
+    return [*map(next, map(results.__getitem__, choices))]  # False picks the first iterator, True the second
 
 
 def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Return clones of the tensors. All single numbers, such as an optimizer's step counts, take one launch."""
+    """Return clones of the tensors; all scalar ones, such as an optimizer's step counts, share one kernel launch."""
     are_numbers = [
         kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
     ]

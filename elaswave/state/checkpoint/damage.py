@@ -29,11 +29,11 @@ def _damage_of(folder: Path) -> str:
 
     A newer format or a failing storage is no damage: loading reports these.
     """
-    file = folders.MANIFEST_FILE
+    file = folders.MANIFEST_FILE  # always the file that is being checked, for the messages below
     try:
         manifest = json.loads((folder / file).read_text())
         if manifest["format"] != folders.FORMAT:
-            return ""  # a newer release has written it, which loading says
+            return ""  # a newer release has written it; loading reports that
         is_sharded = manifest["num_parts"] > 0
         is_of_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME
         file = folders.KEPT_FILE
@@ -45,11 +45,11 @@ def _damage_of(folder: Path) -> str:
     except FileNotFoundError:
         return f"{file} is missing"
     except OSError:
-        return ""  # the storage fails, not the checkpoint: loading says so, and no step is given up for it
+        return ""  # the storage has failed, which is no reason to fall back to an older checkpoint
     except Exception as error:  # a damaged file can make its reader raise anything
         if folders.is_remote(folder):  # and so can a store that has become unreachable
             with remote.accessing(folder):
-                (folder / file).stat()
+                (folder / file).stat()  # raises StoreError in that case
         return f"{file} cannot be read ({error})"
     return ""
 
@@ -65,7 +65,7 @@ def _damage_of_deepspeed(folder: Path) -> str:
 
 def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
     """Return by file the start and length of the stored pieces; raises ValueError unless they cover each tensor."""
-    from elaswave.state.checkpoint.tensors import reader_of, why_incomplete  # takes a second
+    from elaswave.state.checkpoint.tensors import reader_of, why_incomplete  # this import takes a second
 
     metadata = reader_of(folder).read_metadata()
     if why := why_incomplete(metadata):

@@ -52,7 +52,7 @@ def unfinished_path(parent: Path, step: int) -> Path:
     """
     final = folders.path_of_step(parent, step)
     unique = folders.unique_name()
-    with suppress(OSError):  # the writers meet it, too
+    with suppress(OSError):  # the writers will run into this error, too
         if not storage.renames(parent):
             return final.with_name(f"{final.name}.{unique}") if final.exists() else final
     return parent / f".{final.name}.{unique}.universal"
@@ -114,8 +114,9 @@ def finish(unfinished: Path, common: CommonState) -> Path:
         "universal_checkpoint_info": info,
     }
     with_elements = (name for name, shape in common.shapes.items() if math.prod(shape))
+    # Each parameter's last file must be visible here, with at least one byte.
     storage.check_files(unfinished, {f"zero/{name}/{STEP_FILE}": 1 for name in with_elements})
-    lease.confirm(unfinished)
+    lease.confirm(unfinished)  # raises if another job has taken over the folder
     torch.save(model, unfinished / MODEL_FILE)
     final = unfinished
     if unfinished.name.startswith("."):
@@ -132,7 +133,10 @@ def newest(path: str | Path, damage: folders.DamageCheck = folders.unchecked) ->
 
 
 def prune(written: Path, keep: int) -> None:
-    """Delete all but the newest checkpoints from `finish`, and unfinished ones; an earlier run may have later steps."""
+    """Delete the unfinished universal checkpoints beside `written`, and all but the newest `keep` complete ones.
+
+    They are ordered by the time of writing, as an earlier run may have left later steps.
+    """
     parent = written.parent
     complete = [path for path in parent.glob("step-*") if (path / MODEL_FILE).is_file()]
     complete.sort(key=lambda path: (path == written, path.stat().st_mtime_ns, path.name))
@@ -224,6 +228,7 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
         }
         tensors = {kind: torch.empty(size, dtype=dtype) for kind, dtype in {MASTER: torch.float32, **kinds}.items()}
         read_into(folder, list(pieces([(name, 0, size)], [(0, size)], tensors)), table)
+        # "0.step" is the step count of the optimizer's first parameter group.
         write_parameter(unfinished, name, shape, tensors, float(manifest.scalars.get("0.step") or manifest.step))
         module[name] = tensors[MASTER].view(shape)
     samples = manifest.step * int(manifest.config["training"]["train_batch_size"])

@@ -88,7 +88,8 @@ class Manifest:
     def rates_by_config(self) -> bool:
         """Whether `[optimizer]` of the config has set the learning rates of an optimizer that the script made.
 
-        The first release did so, and runs that go on from its checkpoints still do.
+        The first release did so, and runs that resume from its checkpoints still do. Its checkpoints are recognized by
+        a `[training]` section that lacks `NOT_IN_FIRST_RELEASE`.
         """
         return self.rates == CONFIG_RATES or NOT_IN_FIRST_RELEASE not in self.config.get(
             "training", {NOT_IN_FIRST_RELEASE: ""}
@@ -150,7 +151,7 @@ def read_manifest(folder: Path) -> Manifest:
             newer = isinstance(number, int) and number > FORMAT
             raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
         manifest = _MANIFEST_VALIDATOR.validate_python(values)
-        int(manifest.digest, 16)
+        int(manifest.digest, 16)  # raises ValueError unless it is hexadecimal
     except FileNotFoundError:
         raise ConfigError(
             RESUME_SETTING, str(folder), f"holds no complete checkpoint: there is no {MANIFEST_FILE}"
@@ -202,7 +203,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
         if name.startswith("model."):
             why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
             raise ConfigError(RESUME_SETTING, str(folder), why)
-    if manifest.step > config.training.steps and config.model.name != LOOP_MODEL_NAME:  # which may have later loops
+    if manifest.step > config.training.steps and config.model.name != LOOP_MODEL_NAME:  # a script may have more loops
         raise ConfigError(
             RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
         )
@@ -301,7 +302,7 @@ def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
 
 
 def _runs_by_checkpoint(parent: Path) -> tuple[dict[Path, str | None], list[Path]]:
-    """Return `run_of` each complete checkpoint, oldest first; and the checkpoints that lack their manifest."""
+    """Return the run that wrote each complete checkpoint, oldest first, and the checkpoints without a manifest."""
     if is_remote(parent):
         manifests = remote.read_in_each(parent, _COMPLETE, MANIFEST_FILE)
         runs = {path: _run_in(manifest) for path, manifest in manifests.items() if manifest is not None}
@@ -341,6 +342,7 @@ DamageCheck = Callable[[Path], str]
 
 
 def unchecked(_folder: Path) -> str:
+    """Report no damage, without reading anything: the `DamageCheck` for callers that want no check."""
     return ""
 
 
@@ -372,7 +374,7 @@ def _run_order(run: str | None) -> tuple[str, int, str]:
     Other names come first. A damaged checkpoint comes last, to be noticed.
     """
     if run is None:
-        return "~", 0, ""
+        return "~", 0, ""  # "~" sorts after every timestamp
     match = RUN_NAME.fullmatch(run)
     return (match["began"], len(match["name"]), match["name"]) if match else ("", 0, "")
 
@@ -523,7 +525,7 @@ def is_whole_archive(file: Path) -> bool:
 def publish(unfinished: Path, final: Path) -> None:
     """Rename a complete checkpoint to its final name, in place of an older one; one worker does this."""
     files.flush_to_disk(unfinished)
-    lease.confirm(final)
+    lease.confirm(final)  # raises if another job has taken over the folder
     if final.is_dir():
         remove_replaced(final)
         os.rename(final, replaced_path(final))
@@ -533,6 +535,7 @@ def publish(unfinished: Path, final: Path) -> None:
 
 
 def remove_replaced(final: Path) -> None:
+    """Delete the older checkpoints that were set aside to make way for the one at `final`."""
     for aside in _replaced_by(final):
         remove(aside)
 
@@ -558,6 +561,7 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
     if written not in runs:  # it is being replaced, or was pruned by a later one
         return
     run = runs[written]
+    # The sort is stable: other runs first, then this run by age, and `written` last.
     steps = sorted(runs, key=lambda path: (runs[path] == run, path.name == written.name))
     newest = step_of(written)
     for old in steps[:-keep]:
@@ -579,7 +583,7 @@ def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda s
 def remove(folder: Path) -> None:
     """Delete a checkpoint; it stops being one at once, even if deleting takes long."""
     with contextlib.suppress(OSError):
-        lease.confirm(folder)
+        lease.confirm(folder)  # raises if another job has taken over the folder
         if is_remote(folder):
             remote.delete(folder / MANIFEST_FILE)
             remote.delete_folder(folder)

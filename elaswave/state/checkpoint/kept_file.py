@@ -63,14 +63,14 @@ def save(path: Path, value: Any) -> None:
 def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     """Read the state of a training loop from a checkpoint.
 
-    Raises a ConfigError if it can't be read, or is of another kind of training. With `fills_marks`, sharded tensors
-    are read unsharded, and take the place of their marks.
+    Raises a ConfigError if it can't be read, or is of another kind of training. The stored state has only a placeholder
+    (a mark) for each sharded tensor; with `fills_marks`, the unsharded tensor is read in its place.
     """
     is_sharded = folders.read_manifest(folder).num_parts > 0
     state = _load(folder, "cpu", states.from_storable)
     if not (is_sharded and fills_marks and states.marked_leaves(state)):
         return state
-    from elaswave.state.checkpoint.tensors import read_table  # takes a second
+    from elaswave.state.checkpoint.tensors import read_table  # this import takes a second
 
     firsts = [*accumulate((leaf.partners for leaf in states.marked_leaves(state)), initial=0)]
     return states.replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
@@ -100,9 +100,10 @@ def _read_whole_tensor(
 ) -> torch.Tensor:
     """Read a sharded tensor of a checkpoint as one unsharded tensor.
 
-    `firsts`: for each tensor, the number under which its first partner's part is stored.
+    A tensor is stored in one numbered part for each tensor-parallel worker (partner). `firsts[number]` is the number of
+    this tensor's first part.
     """
-    from elaswave.state.checkpoint.tensors import pieces, read_into  # takes a second
+    from elaswave.state.checkpoint.tensors import pieces, read_into  # this import takes a second
     from elaswave.state.zero.schema import MASTER
 
     parts = []

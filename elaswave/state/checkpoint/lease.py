@@ -100,14 +100,14 @@ class Lease:
     ) -> None:
         self.folder = folder
         self.timing = IN_STORE if remote.is_remote(records) else ON_FUSE if storage.is_fuse(records) else ON_DISK
-        self.has_waited = False
-        self.refusal = ""  # once this job is known not to be the owner
+        self.has_waited = False  # it has had to wait for another job's lease
+        self.refusal = ""  # the error message, once this job is known not to be the owner
         self._records = records
         self._job = job
         self._run = run
         self._pids = pids
         self._on_wait = on_wait
-        self._token: Token | None = None
+        self._token: Token | None = None  # the name of this job's lease file; the largest one is the owner's
 
     def confirm(self) -> None:
         """Check that this job is the owner; the first call makes it so if it can. Raises NotOwner, or OSError."""
@@ -126,7 +126,11 @@ class Lease:
         self._write()
 
     def release(self) -> None:
-        """Let the next job begin at once. The record stays only if an earlier owner may still wake up."""
+        """Give up the lease, so that the next job can begin at once.
+
+        If this job took the folder from another one, its file stays, marked as released: that job may only be frozen,
+        and must find out that it has lost the folder.
+        """
         if self._token is None or self.refusal:
             return
         if self._token.number > 1:
@@ -141,7 +145,7 @@ class Lease:
         watched: tuple[Token, Record] | None = None
         expiry = Deadline(self.timing.expiry_s)
         while True:
-            has_expired = watched is not None and expiry.passed()  # before it reads, as that may stall
+            has_expired = watched is not None and expiry.passed()  # decided before the reads, as they may stall
             tokens = self._list()
             if of_this_job := [token for token in tokens if token.job == self._job]:
                 self._token = of_this_job[-1]
@@ -156,7 +160,7 @@ class Lease:
                 self._on_wait(
                     f"{self.folder} belongs to {record}; waiting up to {expiry.timeout_s:g} s to see if it lives"
                 )
-            elif watched != (tokens[-1], record):
+            elif watched != (tokens[-1], record):  # the owner has renewed its lease
                 self.refusal = (
                     f"another job is running, and writes its checkpoints to {self.folder}: {record}. Stop that job "
                     "first, or give this one a folder of its own"
@@ -174,6 +178,7 @@ class Lease:
     # -- the files -------------------------------------------------------------------------------------------------
 
     def _list(self) -> list[Token]:
+        """Return the tokens of all jobs' lease files in ascending order; the last one is the owner's."""
         matches = map(RECORD_NAME.fullmatch, remote.names_in(self._records))
         return sorted(Token(int(match[1]), match[2]) for match in matches if match)
 
@@ -186,7 +191,7 @@ class Lease:
         try:
             return Record.model_validate_json(content)
         except ValueError:
-            return Record()
+            return Record()  # the file is being rewritten, or torn
 
     def _write(self, *, is_released: bool = False) -> None:
         """Write this job's lease file with new content, which shows watchers that the job lives or `is_released`."""

@@ -59,6 +59,7 @@ def read_elements(file: io.BufferedIOBase, start: int, length: int, first: int, 
     skipped = first * target.itemsize
     if entry.compress_type != zipfile.ZIP_STORED or skipped + target.nbytes > entry.file_size:
         raise ValueError("a piece has another size than the metadata says")
+    # The data follows the zip entry's header, its name and its extra field.
     file.seek(start + entry.header_offset)
     file.seek(sum(LOCAL_HEADER.unpack(file.read(LOCAL_HEADER.size))) + skipped, io.SEEK_CUR)
     for chunk in target.detach().view(torch.uint8).split(CHUNK_BYTES):

@@ -45,7 +45,7 @@ def accessing(place: Path, verb: str = "read") -> Iterator[None]:
 def write(target: Path, content: Callable[[IO[bytes]], object]) -> None:
     """Send what a function writes to a store, where it replaces an older file unless the function raises."""
     place: Any = target
-    is_object_store = place.fs.async_impl  # which shows a file when it is closed; the others can rename one
+    is_object_store = place.fs.async_impl  # these show a file only once it is closed; others can rename one
     sent = place if is_object_store else place.with_name(f".{place.name}.{os.urandom(6).hex()}")
     with accessing(target, "written"):
         file = _in_folder(target, lambda: place.fs.open(sent.path, "wb"))
@@ -134,7 +134,7 @@ def delete(file: Any) -> None:
 def delete_folder(folder: Any) -> None:
     with suppress(OSError), accessing(folder):
         folder.fs.rm(folder.path, recursive=True)
-    for name in files_below(folder):  # one request for many files goes to the bucket, which may be forbidden
+    for name in files_below(folder):  # the bulk deletion needs rights to the whole bucket, so it may have failed
         delete(folder / name)
 
 
@@ -177,7 +177,7 @@ def read_in_each(parent: Path, folder_name: re.Pattern[str], file_name: str) -> 
         for first in range(0, len(folders), REQUESTS_AT_ONCE):
             batch = folders[first : first + REQUESTS_AT_ONCE]
             paths = [(folder / file_name).path for folder in batch]
-            whole = [None] * len(batch)  # by ranges, as `cat` takes names for patterns
+            whole = [None] * len(batch)  # open ranges; `cat` would read the names as glob patterns
             contents.update(zip(batch, remote.fs.cat_ranges(paths, whole, whole, on_error="return"), strict=True))
             for content in map(contents.get, batch):
                 if isinstance(content, Exception) and not isinstance(content, FileNotFoundError | NotADirectoryError):

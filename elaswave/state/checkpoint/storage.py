@@ -61,6 +61,7 @@ def try_folder(folder: Path) -> Abilities:
 
 
 def _try_store(folder: Path) -> Abilities:
+    """Test an object store by writing, listing and deleting a small file; raise OSError if the first two fail."""
     file = folder / trial_name()
     remote.write_bytes(file, b"1")
     remote.names_in(folder)
@@ -68,6 +69,7 @@ def _try_store(folder: Path) -> Abilities:
 
 
 def _try_mount(folder: Path) -> Abilities:
+    """Test which file operations work in a mounted folder; raise OSError if nothing can be written there."""
     with _trial_folder(folder) as trial:
         file = trial / "file"
         file.write_bytes(b"1")
@@ -105,14 +107,15 @@ def renames(folder: Path) -> bool:
     """Return whether folders in this one can be renamed; raises OSError if nothing can be written there."""
     if remote.is_remote(folder):
         return False
-    return (_renames if is_sandboxed() else _remembered_renames)(folder.absolute())  # the sandbox is another disk
+    # In the write sandbox, writes go to another disk, so that result must not be cached.
+    return (_renames if is_sandboxed() else _remembered_renames)(folder.absolute())
 
 
 def _renames(folder: Path) -> bool:
     """Find out by trying whether this storage can rename a folder with a file in it."""
     with _trial_folder(nearest_existing(folder)) as trial:
         (trial / "empty").mkdir()
-        if not rename_folder(trial / "empty", trial / "filled"):  # first, as a file might have to stay
+        if not rename_folder(trial / "empty", trial / "filled"):  # an empty one first, as files may be undeletable
             return False
         (trial / "filled/file").write_bytes(b"1")
         return rename_folder(trial / "filled", trial / "renamed")
@@ -156,6 +159,7 @@ def mount_kind(folder: Path) -> str:
     path = Path(os.path.realpath(folder))
     with suppress(OSError):
         rows = (line.split() for line in os.fsdecode(MOUNTS.read_bytes()).splitlines())
+        # A row is: device, mount point with octal escapes, type.
         kinds = {Path(re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), row[1])): row[2] for row in rows}
         return next((kinds[mount] for mount in (path, *path.parents) if mount in kinds), "")
     return ""

@@ -181,7 +181,7 @@ def why_incomplete(metadata: Metadata, spans: Sequence[Span] = ()) -> str:
         covered = 0
         for offset, length in (
             *sorted((chunk.offsets[0], chunk.sizes[0]) for chunk in entry.chunks),
-            (entry.size[0], 0),
+            (entry.size[0], 0),  # an empty piece at the end reveals missing last elements
         ):
             if offset > covered:
                 return f"{key} is incomplete: elements {covered} to {offset} are missing"
@@ -216,6 +216,7 @@ class PieceTable(TypedDict):
 
 @contextmanager
 def _reading(folder: Path) -> Iterator[None]:
+    """Turn any error in this block into a ConfigError that says that the checkpoint can't be read."""
     try:
         yield
     except Exception as error:  # a damaged file can make torch's reader raise anything
@@ -320,6 +321,7 @@ def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path
     if part.index == 0:
         shard += buffer_pieces(part.buffers)
     step = part.manifest.step
+    # All writers of this checkpoint derive the same name, and so meet in one folder.
     attempt = hashlib.sha256(repr((part.writers, step, final.name)).encode()).hexdigest()[:12]
     part = replace(part, manifest=replace(part.manifest, attempt=attempt))
     if storage.renames(final.parent):
@@ -357,9 +359,9 @@ def _whole_metadata(part: CheckpointPart, folder: Path) -> Metadata:
     """
     metadata = metadata_of([row for number in range(part.manifest.num_parts) for row in read_part(folder, number)])
     try:
-        storage.check_files(folder, dict.fromkeys(part.files, 1))
+        storage.check_files(folder, dict.fromkeys(part.files, 1))  # each must have at least one byte
     except FileNotFoundError:
-        raise UnseenPart(0, folder) from None
+        raise UnseenPart(0, folder) from None  # part 0 writes these files
     if why := why_incomplete(metadata, part.spans):
         raise ValueError(why)
     return metadata

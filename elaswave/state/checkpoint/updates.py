@@ -25,9 +25,10 @@ WRITING_MARK = ".elaswave-unfinished"  # in a checkpoint that is written in plac
 
 @contextmanager
 def creating(folder: Path, staging_parents: Sequence[Path]) -> Iterator[Path]:
-    """Yield an empty folder for the files of a new checkpoint.
+    """Yield an empty folder for the files of a new checkpoint, and move it to `folder` when the block ends.
 
-    It is in the first of `staging_parents` from which a rename leads to its place; or else it is that place.
+    It is made in the first of `staging_parents` from which it can be renamed there. Without such a parent, `folder`
+    itself is yielded, and is marked as unfinished until the block ends.
     """
     folder.parent.mkdir(parents=True, exist_ok=True)
     parent = next((parent for parent in staging_parents if _can_rename(parent, folder.parent)), None)
@@ -86,6 +87,7 @@ def publish(written: Path, folder: Path) -> None:
         return
     _move_rest(folder)
     shutil.rmtree(folder / COMPLETE, ignore_errors=True)
+    # Mark the update as complete first, so that another process can finish moving it if this one is killed.
     if not storage.rename_folder(written, folder / COMPLETE):
         (written / COMPLETE_MARK).touch()
     _move_rest(folder)

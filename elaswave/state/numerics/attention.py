@@ -121,11 +121,12 @@ class _Router:
     def __init__(self, name: str, device_type: str) -> None:
         """Activate torch's implementation `name`, keep its kernels and the ones before, and put the router in front."""
         names = [*operations_with_kernel(device_type, lambda op: op in (FORWARD, BACKWARD) or op.startswith(INNER))]
+        # A name with a dot is a further overload of an operation.
         self._plain = {op: present_kernel(op, device_type) for op in names if "." not in op}
         with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
             self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
         self._fast = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
-        self._verdicts: dict[_Kind, bool] = {}
+        self._verdicts: dict[_Kind, bool] = {}  # by kind of call: whether the fast kernels have passed their trial
         self._overrides = Overrides(device_type)
         for op, kernel in self._plain.items():
             self._overrides.replace(op, partial(self._compute, op) if op in self._fast else kernel)
@@ -158,7 +159,7 @@ class _Router:
             repeats = (_forward_and_backward(self._fast, inputs) for _ in range(TRIAL_ROUNDS - 1))
             return all(map(_is_close, first, expected)) and all(all(map(torch.equal, first, r)) for r in repeats)
         except (torch.OutOfMemoryError, torch.AcceleratorError):
-            raise  # of this worker only, which must not go on with other bits than the others
+            raise  # only this worker has this error, and it must not choose other kernels than the others
         except Exception:  # FlashAttention 4 is Python, and refuses by assertions
             return False
 

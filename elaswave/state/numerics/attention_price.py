@@ -87,7 +87,7 @@ class CallCounter:
         self._overrides = Overrides(device.type)
         fused = operations_with_kernel(device.type, lambda name: name.removesuffix(BACKWARD) in FUSED)
         for name in (*fused, *(flash_attn_backwards(device.type) if asks_flash_attn() else ())):
-            if "." not in name:
+            if "." not in name:  # only an operation's default overload
                 self._overrides.wrap(name, self._count)
 
     def stop(self) -> None:
@@ -121,12 +121,13 @@ class CallCounter:
 
     def price(self) -> Price:
         """Estimate how much longer the counted calls took than with the script's own kernels. Call `stop` first."""
-        extra_s = {False: 0.0, True: 0.0}
+        extra_s = {False: 0.0, True: 0.0}  # by whether the calls have a mask
         with torch.random.fork_rng([self._device], device_type=self._device.type), torch.enable_grad():
             for (name, has_mask), known in self._calls.items():
                 by_size = sorted(known.values(), key=lambda calls: calls.elements, reverse=True)
                 timed = by_size[:TIMED_LAYOUTS]
                 of_timed_s = sum(calls.count * self._extra_of_one(name, calls) for calls in timed)
+                # Only the largest layouts are timed; extrapolate to all by their numbers of elements.
                 extra_s[has_mask] += of_timed_s * _elements_of(by_size) / max(1, _elements_of(timed))
         return Price(unmasked_s=extra_s[False], masked_s=extra_s[True], flex_s=self._flex.seconds())
 
@@ -176,6 +177,7 @@ def _allowed_backends() -> list[SDPBackend]:
 
 @contextmanager
 def _allowing(backends: list[SDPBackend]) -> Iterator[None]:
+    """Let `scaled_dot_product_attention` use only these backends in this block."""
     if backends == _allowed_backends():
         yield
         return

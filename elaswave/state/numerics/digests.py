@@ -102,9 +102,9 @@ class _Launch(NamedTuple):
 
 @lru_cache(maxsize=512)
 def _launches_for(pieces: tuple[Piece, ...], device: torch.device) -> tuple[list[_Launch], list[int]]:
-    """Return one kernel launch for each kind of elements, and the numbers of the pieces to convert beforehand.
+    """Plan the kernel launches that digest these pieces on a device, one for each dtype and conversion.
 
-    These are the pieces that no kernel converts on its way.
+    Also returns the indices of the pieces that must first be copied to float32, as the kernel widens only bfloat16.
     """
     by_kind = defaultdict[tuple[torch.dtype, bool], list[int]](list)
     to_convert = list[int]()
@@ -161,7 +161,7 @@ form_of: Callable[[torch.Tensor], Form] = attrgetter("shape", "dtype")
 
 
 def whole_piece(name: str, form: Form, *, as_float32: bool) -> Piece:
-    """Return the piece that covers all of a tensor, for the digest with the empty key."""
+    """Describe all of a tensor with this shape and dtype as one `Piece`, for the default digest, whose key is empty."""
     shape, dtype = form
     return Piece("", name, dtype.to_real(), 0, shape.numel() * (1 + dtype.is_complex), as_float32=as_float32)
 
@@ -177,15 +177,18 @@ class Digests:
     def __init__(self, read: Read = fetch_all) -> None:
         self._read = read
         self._totals: dict[Hashable, int] = {}
-        self._unread: list[tuple[_Launch, torch.Tensor]] = []
-        self._arriving: tuple[torch.Tensor, torch.Event] | None = None
+        self._unread: list[tuple[_Launch, torch.Tensor]] = []  # queued kernels, with their results on the device
+        self._arriving: tuple[torch.Tensor, torch.Event] | None = None  # their copy to the host, and its event
 
     def note(self, key: Hashable, value: int) -> None:
         """Add a known value to the digest with this key."""
         self._totals[key] = (self._totals.get(key, 0) + value) & _MASK
 
     def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
-        """Add up digests of flat tensors, see `digest`; without `ranges`, they are whole."""
+        """Add flat tensors to the digest with this `key`.
+
+        `ranges` are the global positions of each tensor's elements; None means that the tensors are whole.
+        """
         pieces = list[Piece]()
         sources = list[torch.Tensor]()
         for name, tensor in tensors.items():
@@ -201,7 +204,10 @@ class Digests:
         self.add_pieces(tuple(pieces), sources)
 
     def add_whole(self, tensors: Mapping[str, torch.Tensor], *, as_float32: bool = False) -> None:
-        """Add tensors of any shape to the digest with the empty key."""
+        """Add whole tensors of any shape to the default digest, whose key is empty.
+
+        With `as_float32`, their values are converted first. Host tensors that need no conversion take one call.
+        """
         in_one_call = {
             name: tensor.contiguous()
             for name, tensor in tensors.items()
@@ -250,7 +256,7 @@ class Digests:
         return tuple(piece for piece, _ in on_device), [tensor for _, tensor in on_device]
 
     def _add_copies(self, pieces: Sequence[Piece], tensors: Sequence[torch.Tensor]) -> None:
-        """Digest the tensors that aren't plain by way of copies; the plain ones still share their launches."""
+        """Digest pieces of which some need a copy, as their tensors are strided, conjugated or wrapper subclasses."""
         are_plain = [_are_plain([tensor]) for tensor in tensors]
         self.add_pieces(tuple(compress(pieces, are_plain)), [*compress(tensors, are_plain)])
         for piece, tensor, is_plain in zip(pieces, tensors, are_plain, strict=True):
@@ -282,7 +288,7 @@ class Digests:
                 self.note(key, total)
 
     def begin(self) -> None:
-        """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""
+        """Start to copy the results to the host, so that `results` needn't wait for device work queued after this."""
         for sums, _ in self.pending_reads():
             self._arriving = begin_to_fetch(sums), record_event(sums.device)
 
@@ -326,7 +332,8 @@ def combine(digests: Iterable[int]) -> int:
 def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
     """Return the ranges cut at block boundaries, and their number of elements.
 
-    They are in the form that `loops.weigh` needs for elements of this size.
+    Each row, as `loops.weigh` needs it, has the block's multiplier and three byte offsets: the piece's start in its
+    block, and its start and stop in the tensor.
     """
     pieces = []
     local = 0
@@ -345,6 +352,7 @@ def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
     """Return a function that digests whole host tensors, which are given by name, size and bytes per element."""
     pieces_by_tensor = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
     for (name, _, _), pieces in zip(shapes, pieces_by_tensor, strict=True):
+        # Column 0 has each block's multiplier; fold that of the tensor's name into it.
         pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
     return WeighAll(pieces_by_tensor)
 
@@ -368,11 +376,13 @@ def _table() -> torch.Tensor:
 
 @lru_cache(maxsize=1 << 16)
 def _block_weight(block: int) -> int:
+    """Return the hash's odd, pseudo-random multiplier for a block of positions."""
     return int(_mix(np.array([block ^ 0x5851F42D4C957F2D], np.uint64))[0]) | 1
 
 
 @cache
 def _kind_weight(name: str) -> int:
+    """Return the hash's odd, pseudo-random multiplier for the tensor with this name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little") | 1
 
 
@@ -400,6 +410,7 @@ def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
     """
     table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
     for unit, rows in enumerate(table.unbind(1)):
+        # A row is one worker's sum and absolute sum; both are 0 if the worker lacks this unit.
         present = rows[rows[:, 1] > 0]
         if len(present) and (present[:, 0] - present[0, 0]).abs().max() > TOLERANCE * present[:, 1].max():
             return unit

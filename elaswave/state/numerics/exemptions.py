@@ -52,7 +52,7 @@ class Exemptions:
         self.on_use: Callable[[str, bool], None] | None = None
         self._overrides: dict[tuple[str, str], Overrides] = {}  # by the type of device, and the operation
         self._is_suspended = False
-        self._lock = threading.RLock()  # autograd has threads, and the mode is one for all
+        self._lock = threading.RLock()  # autograd has several threads, and torch's deterministic mode is global
 
     def install(self) -> None:
         """Wrap the known operations. Call this again for the operations of packages that were imported since."""
@@ -69,7 +69,7 @@ class Exemptions:
                     self._overrides[device_type, name].wrap(name, self._compute)
 
     def remove(self) -> None:
-        self._overrides.clear()
+        self._overrides.clear()  # torch removes an override when its object is freed
 
     @contextmanager
     def suspended(self) -> Iterator[None]:

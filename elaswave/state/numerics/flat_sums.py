@@ -52,7 +52,10 @@ def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponent
 
 
 def add_to_row(matrices: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int], row: int) -> Magnitudes:
-    """Add gradients that have a row for each worker, as `add_exactly` does; the earlier sums belong to row `row`."""
+    """Convert gradients with one row for each worker to fixed point in `out`, and add the earlier sums to row `row`.
+
+    The exponents and the returned magnitudes are those of `add_exactly`.
+    """
     if out and not out[0].is_cpu:
         return in_torch.add_all(matrices, earlier, out, exponents, row)
     magnitudes = list[float]()
@@ -120,7 +123,7 @@ def to_float(
 def divisor_on(device: torch.device, weight: float) -> torch.Tensor:
     """Return the weight that turns sums into means, as a tensor on a device.
 
-    Some devices divide by a plain number by multiplying with its reciprocal.
+    With a Python number, some devices would multiply by its reciprocal instead, which rounds differently.
     """
     return copy_to_device(torch.tensor(weight, dtype=torch.float32), device)
 
@@ -149,6 +152,7 @@ class MagnitudeReader(Generic[Key]):
         self._on_device = []
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the magnitudes that are still on the device, with the function that takes their copy on the host."""
         return [(torch.cat(self._on_device), self._receive)] if self._on_device else []
 
     def _receive(self, magnitudes: torch.Tensor) -> None:
@@ -197,7 +201,10 @@ class Accumulator:
         return True
 
     def add(self, gradient: torch.Tensor, at: int = 0, exponent: int = 0) -> Magnitudes:
-        """Add a flat gradient to the elements from `at` on; returns one magnitude, which is 0 for fast sums."""
+        """Add a flat gradient to the elements from `at` on, times 2**exponent if the sum is fixed point.
+
+        Returns the gradient's largest magnitude, to check its scale; 0 for float sums, which have no scale.
+        """
         stop = at + gradient.numel()
         part = self._memory[at:stop]
         self._num_written = max(self._num_written, stop)

@@ -34,7 +34,7 @@ class FlexTimer:
     is_tuning_declined: ClassVar[bool] = False
 
     def __init__(self, device: torch.device) -> None:
-        """Begin to time, if this process has compiled anything for a GPU."""
+        """Wrap Inductor's kernel launches to time flex attention, if this process has compiled anything for a GPU."""
         self._device = device
         self._events = list[tuple[torch.Event, torch.Event]]()
         self._num_launches = 0
@@ -57,6 +57,7 @@ class FlexTimer:
         autotuner.run = run
 
     def _is_counted(self, kernel: Any) -> bool:
+        """Return whether a kernel is flex attention that was to be autotuned, and no CUDA graph is being captured."""
         wants_tuning = self.is_tuning_declined or bool(kernel.inductor_meta.get("max_autotune"))
         is_untuned_flex = wants_tuning and IN_SOURCE in getattr(kernel.fn, "src", "")
         return is_untuned_flex and not torch.cuda.is_current_stream_capturing()

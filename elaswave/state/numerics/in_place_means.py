@@ -85,7 +85,7 @@ class InPlaceMeans:
         """
         if not isinstance(workers, Group) or self._for_thread is None or not self._for_thread.serves(workers):
             return None
-        only_exposes: Any = self._for_thread  # and always can, so no other operation is asked of it
+        only_exposes: Any = self._for_thread  # it has only `exposing`, which is all that `compute` needs of it
         return only_exposes
 
     def compute(
@@ -105,6 +105,7 @@ class InPlaceMeans:
         # separate memory for each, as bits of an optimizer's kernels may depend on the alignment
         means = [scratch(stop - start) for start, stop in self._bounds[bucket.start : bucket.stop]]
         allows_thread = isinstance(workers, Group) and has_idle_core(workers.size)
+        # Background threads of later steps synchronize through this tensor; see `BackgroundReader`.
         board = torch.zeros(3, dtype=torch.int64) if allows_thread else None
         tensors = [*totals, *gradients, *means, board]
         shares = self._shares_of(bucket, workers)
@@ -118,7 +119,7 @@ class InPlaceMeans:
             exposed.meet()
             _copy_other_shares(shares, exposed, 2 * len(bucket), workers.rank)
         if isinstance(workers, Group):
-            boards = [table[-1][0] for table in exposed.tables]  # none where all cores compute
+            boards = [table[-1][0] for table in exposed.tables]  # their addresses; 0 for a worker without an idle core
             self._for_thread = BackgroundReader(workers, board, boards) if board is not None and all(boards) else None
         return means
 
@@ -159,6 +160,7 @@ def _compute_share(
     means = tables[own_rank][2 * num_parameters :]
     scales = [(0, 0)] * num_parameters if exponents is None else [*map(loops.scale_bits, exponents)]
     for block in share.blocks:
+        # A row for `loops.mean`: length, scale, the means' address, then each addend's address and element size.
         rows = [
             [span.stop - span.start, *scales[index], means[index][0] + MEAN_BYTES * span.start]
             for index, span, _ in block
@@ -188,5 +190,6 @@ def _copy_other_shares(shares: Sequence[Share], exposed: ExposedTensors, first_m
         transfers = list[Transfer]()
         for index, span, _ in share.pieces:
             offset = MEAN_BYTES * span.start
+            # A transfer is the address in the other worker, the address here, and the number of bytes.
             transfers.append((means[index][0] + offset, own_means[index][0] + offset, MEAN_BYTES * span.stop - offset))
         exposed.copy(rank, transfers)

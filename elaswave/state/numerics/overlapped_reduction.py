@@ -50,7 +50,10 @@ def buckets_of(bounds: Sequence[Range]) -> list[range]:
 
 @contextmanager
 def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[None]:
-    """Let a device do what follows on another stream, which may use the tensors; None: on the present one."""
+    """Run the block on `stream`, after the work queued so far, and keep the tensors' memory alive for it.
+
+    If `stream` is None, the block runs on the current stream.
+    """
     if stream is None:
         yield
         return
@@ -62,7 +65,7 @@ def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[N
 
 
 def _norm_bits(gradients: list[torch.Tensor]) -> torch.Tensor:
-    """Return each gradient's norm, which hardly any change leaves as it is; as bits, since nan differs from itself."""
+    """Return the bits of each gradient's norm, to detect later changes; as floats, NaNs would never compare equal."""
     return torch.stack([norm.double() for norm in torch._foreach_norm(gradients)]).view(torch.int64)
 
 
@@ -112,7 +115,7 @@ class OverlappedReduction:
         self._jobs = queue.SimpleQueue[tuple[range, Mapping[int, torch.Tensor]] | None]()
         self._thread: threading.Thread | None = None
         self._stream = stream
-        if stream is None:  # a new one in each step, as it inherits how denormals are treated
+        if stream is None:  # a new thread in each step, so that it inherits the current flushing of denormals
             self._thread = threading.Thread(target=self._run_jobs, name="elaswave-sums", daemon=True)
             self._thread.start()
 
@@ -193,6 +196,7 @@ class OverlappedReduction:
         return {index: weighted for index, (_, _, weighted) in snapshots.items() if weighted is not None}
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the read that brings `has_unseen_change` to the host, if that flag is still on a device."""
         if self.has_unseen_change.is_cpu:
             return []
         return [(self.has_unseen_change, partial(setattr, self, "has_unseen_change"))]
@@ -208,7 +212,7 @@ class OverlappedReduction:
         self._remove_hooks()
         for bucket in self._buckets[self._num_started :]:
             self._start_next_bucket({index: last_gradients[index] for index in bucket if index in last_gradients})
-        self._jobs.put(None)
+        self._jobs.put(None)  # ends the thread after these
 
     def _start_next_bucket(self, gradients: Mapping[int, torch.Tensor]) -> None:
         bucket = self._buckets[self._num_started]
@@ -235,7 +239,7 @@ class OverlappedReduction:
                 self._error = error
 
     def results(self) -> dict[range, list[torch.Tensor]]:
-        """Wait for the results of all buckets; on a device only its later work waits."""
+        """Wait for the results of all buckets, and return them; on a device, the current stream waits, not the host."""
         mesh = self.workers.mesh
         thread = self._thread
         if self._stream is not None:
@@ -243,7 +247,7 @@ class OverlappedReduction:
         if thread is not None:
             thread.join(POLL_S)
             mesh.wait(lambda: not thread.is_alive(), what=lambda: "the all-reduce of gradients", poll_s=POLL_S)
-        if isinstance(self._error, PeerLost):  # its memory can't be read any more: a new view follows
+        if isinstance(self._error, PeerLost):  # a worker has ended; the wait raises once a view says so
             mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:
             raise self._error
@@ -255,7 +259,7 @@ class OverlappedReduction:
         The members must be done with it together.
         """
         self._remove_hooks()
-        self._jobs.put(None)
+        self._jobs.put(None)  # ends the thread
         if not self.has_other_members and self._num_started == len(self._buckets):
             with suppress(RuntimeError):
                 self.results()

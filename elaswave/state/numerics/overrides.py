@@ -101,4 +101,4 @@ class Overrides:
         self.replace(name, partial(wrapper, name, present_kernel(name, self._device_type)))
 
     def remove(self) -> None:
-        self._libraries.clear()  # a library's kernels go with it
+        self._libraries.clear()  # torch unregisters a library's kernels when it is freed

@@ -51,7 +51,7 @@ def top_of(magnitude: float) -> int:
 
 
 def exponent_for(top: int, bound: float) -> int:
-    """Return the exponent of the scale that puts a gradient with this `top_of` `ROOM_BITS` below the bound."""
+    """Return the exponent of the scale that puts a gradient of up to 2**top `ROOM_BITS` bits below `bound`."""
     return math.frexp(bound)[1] - 1 - ROOM_BITS - top
 
 
@@ -81,7 +81,7 @@ class Scaled:
     def _kernel_exponent(self, index: int) -> int:
         """Return the exponent that the kernels get for a parameter.
 
-        Compact sums are rounded as exact ones of far smaller values.
+        The kernels always round to `FRACTION_BITS` bits, so compact sums, which keep fewer, are scaled down further.
         """
         return self.exponents[index] - self._is_compact * (FRACTION_BITS - COMPACT_BITS)
 
@@ -132,6 +132,7 @@ class Scales:
     changes: int = 0
 
     def of(self, *, squared: bool) -> Exponents:
+        """Return the scales' exponents by parameter index: those for squared gradients, or for plain ones."""
         return self.squares if squared else self.gradients
 
     def to_scalars(self) -> dict[str, int]:
@@ -210,7 +211,8 @@ has a gradient at all adds 1."""
 def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:
     """Encode how well a member's gradients fit their scales, as integers that can be added over all members.
 
-    The first one counts gradients that are too large, the second those that are not small before scaling.
+    Integer 0 counts the gradients that are too large for their scales, and integer 1 those that are not tiny before
+    scaling. Then each parameter has one: 1 if it has a gradient, plus `ENOUGH` if that is large enough.
     """
     magnitudes = np.fromiter(largest.values(), np.float64, len(largest))
     scaled = np.ldexp(magnitudes, [exponents.get(index, 0) for index in largest]) if exponents else magnitudes
@@ -224,7 +226,9 @@ def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num
 def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tuple[bool, bool]:
     """Return whether some gradient is too large, and whether some are too small where another scale would help.
 
-    `total` is the sum of all members' results of `encode`.
+    `total` is the sum of all members' results of `encode`: the number of gradients that are too large, the number of
+    those that are not tiny, and an integer for each parameter, which is below `ENOUGH` if no member's gradient is large
+    enough.
     """
     limit = _limit(quiet=not total[1], squared=squared)
     small = [index for index, number in enumerate(total[COUNTS:]) if 0 < number < ENOUGH]

@@ -69,7 +69,7 @@ class Sums(Scaled):
         self._is_compact = numerics is Numerics.COMPACT
         self._sum_dtype = dtype_of_sums(numerics, device)
         self._in_place_means = InPlaceMeans(self._bounds)
-        # Takes no pages until it is written; None once `_total` is needed.
+        # For a copy of the first batch's gradients. It takes no memory until it is written; None once `_total` is used.
         self._room_for_first = allocate(self._size, torch.float32) if device == CPU and self._is_exact else None
         self._magnitudes = MagnitudeReader(self._note_magnitude)
         self._overlapped: OverlappedReduction | None = None
@@ -94,14 +94,17 @@ class Sums(Scaled):
     # -- this worker's batches -------------------------------------------------------------------------------------
 
     def begin(self, batches: int = 1) -> None:
-        """Discard all sums and gradients, as a script may call zero_grad() anywhere; `batches`: of all workers."""
+        """Start a step that has so many `batches` on all workers together: discard all sums, and all gradients.
+
+        The gradients are cleared here, as the script may call `zero_grad()` at any place.
+        """
         self.discard_overlapped()
         self.largest = [0.0] * len(self.parameters)
         self.touched = [False] * len(self.parameters)
         self._num_batches = batches
         self._set_limits(batches)
         self._is_in_total = [False] * len(self.parameters)
-        self._first_gradients: FlatGradients = {}  # copies that stand for the total
+        self._first_gradients: FlatGradients = {}  # float copies of the first batch, used in place of the total
         self._last_gradients: FlatGradients = {}
         self._magnitudes.clear()
         self._means: list[torch.Tensor] = []
@@ -109,7 +112,10 @@ class Sums(Scaled):
             parameter.grad = None
 
     def prepare_batch(self) -> None:
-        """Prepare for another batch. If one was taken for the last, as before a failure, add it to the total."""
+        """Prepare for another batch: if the previous one was kept apart as the last, add it to the total now.
+
+        That happens if a failure gives this worker further batches.
+        """
         self.discard_overlapped()
         self._add_last_to_total()
 
@@ -153,7 +159,10 @@ class Sums(Scaled):
         return values.mul_(weight) if in_place else values * weight
 
     def _addends(self, gradients: FlatGradients) -> Iterator[FlatGradients]:
-        """Yield results of `_weighted`, or parts of them, as kernels add them: weighted, in groups of one dtype."""
+        """Yield flat gradients as the kernels need them: times their batch's weight, and in groups of one dtype.
+
+        On the host, `_weighted` has done that already. A device makes weighted copies bucket by bucket, to save memory.
+        """
         if self.device == CPU:
             yield gradients
         elif self._last_weight == 1.0:
@@ -250,10 +259,10 @@ class Sums(Scaled):
         overlapped = self._overlapped
         if overlapped is not None:
             overlapped.start_remaining(self._last_gradients)
-            self._overlaps_backward &= overlapped.is_valid  # otherwise the script changes them in each step
+            self._overlaps_backward &= overlapped.is_valid  # a script that changed them will do so again
         if overlapped is None or not overlapped.is_valid:
             if self.device != CPU:
-                self._add_last_to_total()  # for the largest gradients
+                self._add_last_to_total()  # this also finds their largest magnitudes
             return None
         if self.device != CPU:
             for indices, magnitudes in self._overlapped_magnitudes:
@@ -268,7 +277,7 @@ class Sums(Scaled):
     def has_stale_overlap(self) -> bool:
         """Whether the script has changed gradients unseen after their reduction began: the step must be repeated."""
         is_stale = self._overlapped is not None and bool(self._overlapped.has_unseen_change)
-        self._overlaps_backward &= not is_stale
+        self._overlaps_backward &= not is_stale  # stop overlapping, as it would happen in every step
         return is_stale
 
     def discard_overlapped(self) -> None:
@@ -280,7 +289,7 @@ class Sums(Scaled):
     def _new_overlapped(self, workers: CollectiveGroup | None) -> OverlappedReduction | None:
         """Return a new overlapped reduction; None if gradients can't be reduced while others are computed.
 
-        All workers find the same.
+        The answer is the same on all workers.
         """
         if workers is None:
             return None
@@ -290,14 +299,19 @@ class Sums(Scaled):
         if background is None:
             return None
         self._overlapped_magnitudes = list[tuple[list[int], Magnitudes]]()
-        divisor = float(self._num_batches) if self._has_unit_weights else 1.0  # nobody knows the weights to come
+        # The step's total weight isn't known yet: guess it if the last step's batches had weight 1, or divide later.
+        divisor = float(self._num_batches) if self._has_unit_weights else 1.0
         reduce_bucket = partial(self._reduce_bucket, background, divisor)
         return OverlappedReduction(workers, self._buckets, divisor, self._weighted, reduce_bucket, self._stream)
 
     # -- the means of all workers ----------------------------------------------------------------------------------
 
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:
-        """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
+        """Sum the gradients over all workers, and divide them by `weight`, the total weight of the step's batches.
+
+        The overlapped reduction's results are used if they are of these workers and have a fitting divisor. After
+        PeerLost, this worker's sums are unchanged.
+        """
         overlapped = self._overlapped
         self._overlapped = None
         self._means = []  # frees those of an interrupted attempt
@@ -420,7 +434,7 @@ class Sums(Scaled):
         """
         first = self._bounds[bucket.start][0] if bucket else 0
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
-        # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
+        # Align the means alike for any bucket: kernels such as the norm's add in an order that depends on the address.
         offset = first % ALIGNED
         means = torch.empty(offset + size, dtype=self._dtype_of_means(bucket), device=self.device)[offset:]
         scales = [(*bound, self._kernel_exponent(index)) for bound, index in zip(bounds, bucket, strict=True)]

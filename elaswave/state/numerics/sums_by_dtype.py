@@ -25,9 +25,11 @@ class NarrowSums(Sums):
     """
 
     def _add(self, gradients: FlatGradients, *, keep: bool) -> None:
+        """Add a batch's gradients to the total at once, even those of the last batch, so that they can be freed."""
         self._add_to_total(gradients)
 
     def _num_buckets_in_backward(self, num_workers: int) -> int:
+        """Return how many buckets are reduced during backward: fewer with few workers, whose shards are large."""
         return len(self._buckets) * min(num_workers, WORKERS_TO_OVERLAP_ALL) // WORKERS_TO_OVERLAP_ALL
 
     def _reduce_bucket(
@@ -104,6 +106,7 @@ class WideSums(Sums):
             total.copy_(total + pairs if self.touched[index] else pairs)
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> None:
+        """Reduce without an audit, which float64 sums don't have."""
         self.reduce(workers, weight)
 
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:

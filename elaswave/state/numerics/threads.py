@@ -68,7 +68,7 @@ def _pin_kernels() -> None:
 
 
 def _leave_kernels_to_script() -> None:
-    """Take back what the import of elaswave, and an earlier training of this process, have set."""
+    """Restore the script's own determinism settings, which elaswave's import or an earlier training has changed."""
     global _script_choices
     choices = _script_choices
     _script_choices = None
@@ -185,6 +185,7 @@ def _set_threads(on: bool) -> None:
 
     for library in _openmp():
         library.GOMP_parallel(work, None, size, 0)
+    # Test it with enough denormals for all threads: flushing turns them into zeros.
     denormals = torch.full((size * PER_THREAD,), torch.finfo(torch.float32).tiny / 2, dtype=torch.float32).mul_(1.0)
     if on and denormals.count_nonzero():
         why = "torch's threads are already running, and can't be changed; use training.threads = 1, or 'keep'"
@@ -192,7 +193,10 @@ def _set_threads(on: bool) -> None:
 
 
 def end_pools() -> bool:
-    """End the threads of OpenMP, for which a fork would wait; they begin again when needed. False if that can't be."""
+    """End OpenMP's threads before a fork, whose child would wait for them; return False if that is impossible.
+
+    They start again when they are needed.
+    """
     libraries = [*_openmp()]
     can_pause = all(hasattr(library, "omp_pause_resource_all") for library in libraries)
     for library in libraries if can_pause else ():

@@ -240,6 +240,7 @@ def addends(held: Mapping[str, Ranges], wanted: Mapping[str, Ranges]) -> tuple[T
 
 
 def _numbered(shards: Iterable[Ranges]) -> list[tuple[int, int, int]]:
+    """Return (start, stop, index of the shard) for each nonempty range of these shards."""
     return [(start, stop, number) for number, ranges in enumerate(shards) for start, stop in ranges if start < stop]
 
 
@@ -270,8 +271,10 @@ def _segments(
     """Split the rows of `wanted` at the boundaries of old shards; return starts, stops, old shards and numbers."""
     ranges = _as_table(sorted(_numbered(old.shards)))
     rows = _as_table(wanted)
+    # Both tables have rows of (start, stop, number). A wanted row overlaps `sizes` old ranges, from `first` on.
     first = np.searchsorted(ranges[:, 0], rows[:, 0], side="right") - 1
     sizes = np.searchsorted(ranges[:, 0], rows[:, 1], side="left") - first
+    # For each resulting segment: its wanted row, and its old range.
     row = np.repeat(np.arange(len(rows)), sizes)
     index = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes) + first[row]
     starts = np.maximum(ranges[index, 0], rows[row, 0])
@@ -307,7 +310,7 @@ def _sources(
     pair_sizes = np.bincount(np.searchsorted(pairs, codes), weights=sizes)
     sources: dict[tuple[int, int], str] = {}
     load = Counter[str]()
-    for i in np.lexsort((pairs, -pair_sizes)).tolist():
+    for i in np.lexsort((pairs, -pair_sizes)).tolist():  # the largest first
         shard, target = divmod(int(pairs[i]), len(owners))
         if not holders[shard]:
             raise ValueError(f"no worker has shard {shard}")

@@ -235,7 +235,7 @@ class ShardedOptimizer:
         self._copy_back_replaced(optimizer, self._views[self._other])
 
     def commit(self) -> None:
-        self.select((self.committed or 0) + 1)
+        self.select((self.committed or 0) + 1)  # the version that `step` has computed
 
     def discard(self, version: int) -> None:
         """Drop this version if it is in the slot that isn't committed, as after a step that doesn't count."""
@@ -365,10 +365,12 @@ class DeviceOptimizer(ShardedOptimizer):
         return slot
 
     def committed_slot(self) -> tuple[ShardSlot, torch.Event | None]:
+        """Return the committed version's host slot at once, and the event that ends its copy, if one is pending."""
         arrivals = self._arrivals.get(self._current)
         return self._slots[self._current], arrivals[-1][1] if arrivals else None
 
     def device_slot(self, slot: ShardSlot) -> ShardSlot:
+        """Return the slot on the device of which this host slot is the copy."""
         return self._working_slots[self._slots.index(slot)]
 
     def arrival(self, slot: ShardSlot, num_weights: int | None = None) -> torch.Event | None:
@@ -382,8 +384,9 @@ class DeviceOptimizer(ShardedOptimizer):
             self._await_slot(index, wait)
 
     def _await_slot(self, index: int, wait: Wait = torch.Event.synchronize) -> None:
+        """Wait until the slot with this index has been copied from the device to the host."""
         if index in self._arrivals:
-            wait(self._arrivals[index][-1][1])
+            wait(self._arrivals[index][-1][1])  # the event of the last block
             del self._arrivals[index]
 
     def select(self, version: int) -> None:

@@ -50,9 +50,10 @@ class ShardCopy:
         self._complete = ShardSlot(kinds, self.num_elements)  # a slot takes memory only once it is written
         self.building = ShardSlot(kinds, self.num_elements)
         self._rule = rule
-        self._in_place: ShardedOptimizer | None = None  # steps the complete slot, until the other one is used
+        self._in_place: ShardedOptimizer | None = None  # updates `_complete` in place; reset when `building` is used
         self._update_rows = torch.empty(0, 0)
-        self._update: tuple[int, Scalars, float] | None = None  # version and scalars it leads to, gradients' scale
+        # The received update: the version and the scalars that it leads to, and its gradient's scale.
+        self._update: tuple[int, Scalars, float] | None = None
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -138,6 +139,7 @@ class ShardCopy:
             self.building = ShardSlot(self.building.kinds, self.num_elements)  # frees what a recovery has written
             self._in_place = ShardedOptimizer(self._rule, self.ranges, (self._complete, self._complete))
         self._in_place.select(version - 1)
+        # Row 0 is the gradient; an optional row 1 has the weights to start from.
         self._in_place.step(self._update_rows[0], scale, *self._update_rows[1:]).scalars = dict(scalars)
 
     def catch_up(self) -> None:
@@ -155,6 +157,7 @@ class ShardCopy:
         assert self._rule is not None
         optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
         optimizer.select(version)
+        # Row 0 is the gradient; an optional row 1 has the weights to start from.
         optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
 
     def _step_on_device(self, version: int, scale: float) -> None:
@@ -299,7 +302,8 @@ class Pool:
             return
         payload = transfer.payload
         transfer.payload = None
-        patient = transfer.scale is None  # commits wait for updates
+        # A whole state lets other messages pass; an update is urgent, as the commit waits for it.
+        patient = transfer.scale is None
         if not payload.numel():
             return
         for member in self._receivers(transfer):
@@ -363,6 +367,7 @@ class Pool:
 
     @staticmethod
     def _accept(copy: ShardCopy, transfer: CopyTransfer) -> None:
+        """Tell a shard's copy what it has received: a whole state, or a gradient if the transfer has a scale."""
         if transfer.scale is None:
             copy.accept(transfer.version, transfer.scalars)
         else:

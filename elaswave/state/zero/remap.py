@@ -234,6 +234,7 @@ class Remap:
         return torch.cat([piece.to(dtype) for piece in pieces])
 
     def _fill(self, target: torch.Tensor, piece: torch.Tensor, dtype: torch.dtype) -> None:
+        """Copy or add `piece` to `target`, rounded to the messages' `dtype` even if it hasn't travelled."""
         if self._adds:
             target.add_(piece.to(dtype))
         else:
@@ -263,6 +264,7 @@ class _IndexedPart:
         self._offsets = list(accumulate((stop - start for start, stop in part.ranges), initial=0))
 
     def find(self, kind: str, start: int, stop: int) -> torch.Tensor:
+        """Return a view of the tensor `kind` for the global elements from `start` to `stop`."""
         first = self.offset_of(start)
         return self.tensors[kind][first : first + stop - start]
 

@@ -127,6 +127,7 @@ def _move_copies_out_of_domain(holders_by_owner: list[tuple[int, ...]], domain_o
 
 
 def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
+    """Replace each name by an integer, numbering them in the order of their first appearance."""
     codes = {name: code for code, name in enumerate(dict.fromkeys(names))}
     return np.array([codes[name] for name in names])
 
@@ -203,6 +204,7 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
 
     `offers`: by worker id. Without a complete version, return a `LostState`.
     """
+    # By (version, layout), then by shard: (is a copy, worker id), so that owners sort first.
     by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
     num_shards: dict[int, int] = {}
     for worker in sorted(offers):
@@ -269,6 +271,7 @@ def _most_complete(
     """Describe the version that lacks the fewest shards, for the error when no version can be restored."""
     if not by_state:
         return LostState(layout_epoch=None, version=None, shards=())
+    # A key is (version, layout); on a tie, the newest wins.
     version, epoch = min(by_state, key=lambda key: (num_shards[key[1]] - len(by_state[key]), -key[0], -key[1]))
     missing = set(range(num_shards[epoch])) - set(by_state[version, epoch])
     return LostState(layout_epoch=epoch, version=version, shards=tuple(sorted(missing)))

@@ -184,7 +184,11 @@ class Schema:
 def discover(
     make: MakeOptimizer, options: Sequence[Mapping[str, Any]] = _DEFAULT_OPTIONS, device: torch.device = CPU
 ) -> Schema:
-    """Find the schema of an optimizer on a device; raises ConfigError if a shard can't be stepped alone."""
+    """Find the schema of an optimizer on a device; raises ConfigError if a shard can't be stepped alone.
+
+    It steps the same values as one tensor and cut into parts, which must give the same bits. So must a new optimizer
+    that has only what a snapshot would restore.
+    """
     whole = _Trial(make, options, (sum(_TRIAL_LENGTHS),), device)
     parts = _Trial(make, options, _TRIAL_LENGTHS, device)
     whole.step()
@@ -347,13 +351,14 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
             "has hooks on its steps, but steps are made on parts of the weights here", "use callbacks of the job"
         )
     defaults = copy.deepcopy(optimizer.defaults)
+    # The optimizer's own attributes, without those that torch or a learning rate scheduler has added.
     attributes = {
         name: value
         for name, value in vars(optimizer).items()
         if name not in vars(plain) and name != "_opt_called" and not hasattr(value, "_wrapped_by_lr_sched")
     }
     stored = {**attributes, **defaults}
-    names = [*inspect.signature(kind).parameters][1:]
+    names = [*inspect.signature(kind).parameters][1:]  # all but `params`
     arguments = {name: stored[name] for name in names if name in stored}
 
     def make(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
