@@ -61,7 +61,8 @@ class Timeouts:
     def heartbeat_interval_s(self, receivers: int) -> float:
         """Return the time between two heartbeats to this many nodes.
 
-        Heartbeats are most of the primary's work, so the interval doubles for many nodes, if four still fit in a lease.
+        Heartbeats are most of the primary's work, so the interval doubles for many nodes, as long as four of them still
+        fit into `suspicion_s`, the silence after which a node counts as dead.
         """
         doubled_s = 2 * self.heartbeat_s
         return doubled_s if receivers > MANY_NODES and 4 * doubled_s <= self.suspicion_s else self.heartbeat_s
@@ -73,7 +74,7 @@ class Timeouts:
 
     @property
     def takeover_s(self) -> float:
-        """How long a new primary waits for the nodes it knows: each may need a whole lease to notice the failover."""
+        """How long a new primary waits for the nodes it knows: each may need `suspicion_s` to notice the failover."""
         return self.suspicion_s * 1.5
 
     @property
@@ -83,9 +84,10 @@ class Timeouts:
 
     @property
     def minority_wait_s(self) -> float:
-        """How long the minority of a network partition waits before it takes the witness file and continues alone.
+        """How long the minority of a network partition waits before it tries to continue alone.
 
-        A majority that is alive must get there first: it has to notice the cut, fail over and take over.
+        Only the side that creates the witness file on shared storage continues. A majority that is alive must get there
+        first: it has to notice the partition, find a new primary, and let its nodes reconnect.
         """
         return self.failover_s + 2 * self.takeover_s
 
@@ -133,6 +135,7 @@ def examine_worker(
 ) -> Evidence | None:
     """Return why a worker whose process still exists counts as dead, or None while it counts as alive."""
     lease = timeouts.suspicion_s
+    # A stopped process gets a shorter timeout, and only two heartbeats if another worker has complained.
     limit_s = 2 * timeouts.heartbeat_s if suspected else max(2 * timeouts.heartbeat_s, lease * STOPPED_SHARE)
     if stopped and silence_s >= limit_s:
         return Evidence.STOPPED

@@ -99,6 +99,7 @@ class NodeCore:
         return self.view is not None and self.view.finished and not self.view.members
 
     def _known_epoch(self) -> int:
+        """Return the number of the newest membership view that this node has; `NO_EPOCH` before the first."""
         return msg.NO_EPOCH if self.view is None else self.view.epoch
 
     def next_deadline(self) -> float | None:
@@ -128,7 +129,7 @@ class NodeCore:
         self.advance(now)
 
     def _check_suspended(self, now: float) -> None:
-        """Reset the timeouts if no tick has come for half a lease, which means that this node was stopped or busy.
+        """Reset the timeouts if no tick has come for half of `suspicion_s`, as this node was stopped or busy.
 
         The others then only seem silent, as this node has not read their messages.
         """
@@ -154,6 +155,7 @@ class NodeCore:
             self._search_for_primary(now)
 
     def _report(self) -> msg.Report:
+        """Return the state of this node's workers for the primary, and whether it can't create witness files."""
         return replace(self.workers.report(), lacks_witness=bool(self._lacks_witness))
 
     def _pass_on_worker_actions(self, now: float) -> None:
@@ -173,6 +175,7 @@ class NodeCore:
             self.actions.append(ToPrimary(message))
 
     def _search_for_primary(self, now: float) -> None:
+        """Take the next step of the search for the primary: connect to a candidate, become the primary, or give up."""
         match self.failover.tick(now):
             case failover.Dial() as dial:
                 self.actions.append(dial)
@@ -224,7 +227,7 @@ class NodeCore:
         )
 
     def dial_connected(self, now: float) -> None:
-        """Send the brief hello, as the connection to a possible primary has just opened."""
+        """Introduce this node to a possible primary that it has just connected to, at first without the full view."""
         self._primary_heard_at = now
         self.workers.report_is_due = False  # the hello carries the report
         self.actions.append(ToPrimary(self.hello().brief()))
@@ -285,7 +288,7 @@ class NodeCore:
         try:
             self._lacks_witness = self.witness(f"{lineage}-{self.entry.node_id}") is None
         except TimeoutError:
-            return  # the next roster asks again
+            return  # the storage stalls; this is tried again with the next roster
         except OSError:
             self._lacks_witness = True
         self.workers.report_is_due |= self._lacks_witness
@@ -313,7 +316,7 @@ class NodeCore:
                         self.actions.append(WatchNode(entry))
             case msg.NewView(base_epoch=base) if base in (None, self._known_epoch()):
                 self._take_view(now, msg.apply_delta(self.view, message), message)
-            case msg.NewView():
+            case msg.NewView():  # a difference from a view that this node lacks
                 if self._known_epoch() < message.view.epoch:
                     self._to_primary(now, msg.Resend())
             case msg.Coming():
@@ -324,7 +327,7 @@ class NodeCore:
                 self.workers.suspected(worker_id)
             case msg.Await():
                 self.workers.awaited(now, message)
-            case msg.Turned(turn=turn, worker_id="", reason=reason):
+            case msg.Turned(turn=turn, worker_id="", reason=reason):  # the whole node is turned away
                 self._end_with(now, msg.ERRORS[turn](reason))
             case msg.Turned(turn=msg.Turn.FENCED) if self.view and self.view.member(message.worker_id):
                 self.workers.evict(now, message.worker_id, message.reason, is_deadlocked=message.is_deadlocked)
@@ -435,6 +438,7 @@ class NodeCore:
             self.actions.append(ToPeer(peer, msg.Resend()))
 
     def _release_hello(self, peer: int) -> None:
+        """Forget a connection's hello that was held back, and the request for its full form."""
         self._held_hellos.pop(peer, None)
         self._asked_at.pop(peer, None)
 
@@ -467,6 +471,7 @@ class NodeCore:
                 self.failover.claimed(now, claim.address)
             return
         own_claim = self.coordinator.claim(self.failover.own_address)
+        # A lineage is a job's random id, so this claim comes from another job.
         if claim.lineage and own_claim.lineage and claim.lineage != own_claim.lineage:
             if (claim.epoch, claim.lineage) > (own_claim.epoch, own_claim.lineage) and self._gives_way(now, claim):
                 where = f"{claim.address[0]}:{claim.address[1]}"
@@ -485,7 +490,7 @@ class NodeCore:
         It first waits `RIVAL_GRACE_S` if it may have taken over the rival's checkpoint folder, as the rival then ends
         by itself.
         """
-        if self._rival[0] != claim.lineage:
+        if self._rival[0] != claim.lineage:  # a new rival: note its id, and when it was first heard
             self._rival = claim.lineage, now
         has_lease = self.view is not None and any(LEASES_FOLDER in member.address for member in self.view.members)
         return not has_lease or now - self._rival[1] >= RIVAL_GRACE_S

@@ -110,7 +110,7 @@ class Failover:
 
         That node is alive but not the primary; or it is the primary, and can't admit this node yet.
         """
-        # a new node never takes over from an existing primary
+        # A deferral keeps this node from becoming the primary in this round. A new node defers to any known primary.
         follows_hint = hint is not None and not self._roster_entries()
         self._deferrals += follows_hint or self.dialling in self._preceding_addresses()
         if self._deferrals >= DEFERRALS_MAX and self._roster_entries():
@@ -132,6 +132,7 @@ class Failover:
         if address is None:
             return None
         self._problems[address] = str(error)
+        # An error such as a timeout leaves open whether the job still runs on that host.
         self._job_may_run = self._job_may_run or not isinstance(error, ConnectionError | ElasWaveError)
         if isinstance(error, SilentPeer):
             self._silence_counts[address] += 1
@@ -184,6 +185,7 @@ class Failover:
         return lost_primary + self._preceding_addresses()
 
     def _was_primary(self, entry: msg.NodeEntry) -> bool:
+        """Return whether this entry is of the last known primary, and that is another node."""
         return self.roster is not None and entry.node_id == self.roster.primary != self.node_id
 
     def _preceding_addresses(self) -> list[msg.Address]:
@@ -233,6 +235,7 @@ class Failover:
 
     @property
     def _patience_s(self) -> float:
+        """How long a node that is in no job searches for a primary before it gives up."""
         return self.timeouts.rejoin_timeout_s if self.former_peers else self.timeouts.wait_for_workers_s
 
     @property
@@ -269,7 +272,7 @@ class Failover:
             return True
         if self.seed_index is None or self.former_peers:
             return False
-        is_single_node_job = len(self.seeds) == 1 and self.seeds[0][1] == 0
+        is_single_node_job = len(self.seeds) == 1 and self.seeds[0][1] == 0  # port 0, which no other node can find
         grace_s = self.timeouts.grace_s * (1 + SEED_PATIENCE * self.seed_index)
         return is_single_node_job or waited_s >= grace_s
 

@@ -23,6 +23,7 @@ class Waiters:
 
     def add(self, now: float, report: Await) -> None:
         """Record a worker's report that it is blocked, keeping its earlier stack if the report has none."""
+        # Entries are (time, report), by the id of the waiting worker. Drop the expired ones.
         self._reports = {by: entry for by, entry in self._reports.items() if now - entry[0] < AWAITED_S}
         if report.by in self._reports:
             self._reports[report.by] = now, replace(report, stack=report.stack or self._reports[report.by][1].stack)
@@ -46,7 +47,8 @@ def describe_hang(
         return why, []
     verdict, colon, reasons = why.partition(": ")
     line = stack_text.line_of(own_stacks)
-    evidence = f"{verdict} at {line}{colon}{reasons}" if line else why  # early, as tables shorten the rest
+    # The source line comes first, as tables cut the text short.
+    evidence = f"{verdict} at {line}{colon}{reasons}" if line else why
     sections = [stack_text.section(evidence, own_stacks), *_sections_of(waiters, view)]
     path = f"{stack_text.FOLDER}/{name}.txt"
     return f"{evidence}, see {path} in the run folder", [SaveStacks(path, "".join(sections))]

@@ -85,7 +85,7 @@ def can_do_without(
     local_holders = [other for other in local_workers if other.holders is not None and not other.has_ended]
     silent_ids = [other.worker_id for other in local_holders if now - other.heard_at >= timeouts.suspicion_s / 2]
     if verdict is Evidence.LEASE and len(silent_ids) == len(local_holders) and not worker.waiters.at(now):
-        return False  # nothing shows that those on other nodes are awake
-    staying = set(worker.holders.worker_ids) - view.departed
+        return False  # all local workers are silent, and those on other nodes may be, too
+    staying = set(worker.holders.worker_ids) - view.departed  # the state's holders, but for planned leavers
     survivors = staying.intersection(view.worker_ids()) - {worker.worker_id, *silent_ids, *ended_ids}
     return bool(survivors) and len(staying - survivors) <= worker.holders.failures_max

@@ -156,7 +156,10 @@ class NodeWorkers:
 
     @property
     def has_left(self) -> bool:
-        """Whether all workers of this node have stopped, and the newest view contains none of them."""
+        """Whether all workers of this node have stopped, and the newest view contains none of them.
+
+        `_fates` keeps an ended worker until a view has dropped it.
+        """
         return not self._fates and all(worker.has_ended for worker in self._workers.values())
 
     def connected(self, now: float, hello: msg.WorkerHello, pid: int) -> str | None:
@@ -183,13 +186,13 @@ class NodeWorkers:
         if worker is None:
             return
         if now - worker.heard_at >= BUSY_FACTOR * self.timeouts.suspicion_s:
-            for other in self._workers.values():  # those that have paused with it need a moment, too
+            for other in self._workers.values():  # it is back from a long pause; give the others time, too
                 other.may_pause_until = now + self.timeouts.suspicion_s
         worker.heard_at = now
         worker.suspected = False
         match message:
             case msg.Pulse():
-                if message.waiting or message.points != worker.progress.points:
+                if message.waiting or message.points != worker.progress.points:  # `points` counts its progress
                     worker.progressed_at = now
                 worker.progress = message
                 self._note_progress(worker)
@@ -241,7 +244,7 @@ class NodeWorkers:
         if worker.rank < 0 or worker.progress.step <= 0:
             return  # it has no state yet
         self.trained_ranks.add(worker.local_rank)
-        if worker.progress.stage == msg.RESTS:
+        if worker.progress.stage == msg.RESTS:  # its script is past the training
             for dead in self._dead.values():
                 dead.final_step = dead.final_step or worker.progress.step
 
@@ -292,6 +295,7 @@ class NodeWorkers:
             self.actions.append(Kill(worker.pid))
         if worker.spare:
             self._report_spares()
+        # It is no failure if a spare dies, or a worker that has ended as planned or was sent away.
         if worker.spare or worker.fate is not None or worker.turned_away not in (None, msg.Turn.FENCED):
             return
         self._dead[worker.worker_id] = worker
@@ -322,6 +326,7 @@ class NodeWorkers:
             self._awaited = _AwaitedSuccessor(worker.worker_id, worker.local_rank, now)
 
     def _is_kept_for_successor(self, local_rank: int) -> bool:
+        """Return whether this local rank is reserved for the process that replaces the ended main worker."""
         return self._awaited is not None and self._awaited.local_rank == local_rank
 
     def give_up_successor(self) -> None:
@@ -338,6 +343,7 @@ class NodeWorkers:
         if successor is None and self._awaited is not None and view.member(self._awaited.main) is None:
             self._awaited = None
         elif successor is not None and view.main != self._no_successor_for:
+            # The successor takes this worker's local rank, so it starts here if that worker is a local one.
             making_room = self._workers.get(successor.replaces) or self._dead.get(successor.replaces)
             if making_room is not None and (self._awaited is None or self._awaited.main != view.main):
                 self._awaited = _AwaitedSuccessor(view.main, making_room.local_rank, now)
@@ -443,6 +449,7 @@ class NodeWorkers:
         if local_rank not in self._activated:
             active = (worker for worker in self._workers.values() if not worker.spare)
             holder = next((worker for worker in active if worker.local_rank == local_rank), None)
+            # Handling the death may already activate a spare.
             if holder is not None:
                 self.death_sign(now, holder.worker_id, Evidence.LAUNCHER)
             if local_rank not in self._activated:
@@ -457,7 +464,7 @@ class NodeWorkers:
         self.leaving = True
         self.withdraw(msg.Fate.DEPARTED)
         for worker in list(self._workers.values()):
-            if worker.rank >= 0 and worker.progress.stage == msg.RESTS:
+            if worker.rank >= 0 and worker.progress.stage == msg.RESTS:  # it is past the training
                 self._record_planned_end(worker, msg.Fate.DEPARTED)
             elif worker.rank >= 0 and not worker.has_ended and at_once:
                 self._dismiss(now, worker)
@@ -661,7 +668,7 @@ class NodeWorkers:
 
     def _declare_dead(self, now: float, worker: Worker, evidence: str, silent_s: float = 0.0) -> None:
         """Kill a worker whose process still lives, and treat that as its failure; `evidence` tells the user why."""
-        worker.silent_s = silent_s if worker.rank >= 0 else 0.0
+        worker.silent_s = silent_s if worker.rank >= 0 else 0.0  # rank -1: it has never been a member
         self.actions.append(ToWorker(worker.worker_id, msg.Turned(turn=msg.Turn.FENCED, reason=evidence)))
         worker.killed_for = evidence
         self._on_death(now, worker, evidence, kill=True)

@@ -27,6 +27,7 @@ def _counted_nodes(now: float, hello: msg.NodeHello, registry: NodeRegistry) -> 
         if registry.standing(now, node) not in (Standing.GONE, Standing.UNKNOWN)
         and (node.entry.host_id, node.entry.pid, node.entry.started_ticks) != process
     ]
+    # A node that is leaving expects no workers.
     return [node for node in live if not node.connected or node.report.expected_workers] or live
 
 

@@ -49,7 +49,7 @@ def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: boo
             f"the processor of worker {worker_id} {worker_can} flush denormals to zero, those {in_reference} "
             f"{others_can}: results would differ; use the same kind everywhere, or training.denormals = 'keep'"
         )
-    libraries = [name for name in names if "." not in name and " " not in name]
+    libraries = [name for name in names if "." not in name and " " not in name]  # as `torch`, unlike all settings
     if libraries:
         name = libraries[0]
         return (

@@ -102,6 +102,7 @@ class Timers:
 
     @property
     def _earliest_loss(self) -> float:
+        """The earliest time at which a view that drops failed or unreachable members may be published."""
         return max(self.loss_due or 0.0, self.minority_until or 0.0)
 
     def published(self, now: float, view: View) -> None:
@@ -212,7 +213,7 @@ class Coordinator:
         return None if due is None else max(due, self._decides_from)
 
     def learns_from(self, hello: msg.NodeHello) -> bool:
-        """Return whether `connected` would take over the node's roster or view, and so needs its full hello."""
+        """Return whether a connecting node has a roster or a newer view that this primary needs in full."""
         view = self.replicated.view
         if view is None:
             return hello.roster is not None or hello.view is not None
@@ -321,6 +322,7 @@ class Coordinator:
         return []
 
     def end_job(self, now: float, reason: str) -> list[Action]:
+        """End the job as failed, and return the messages that tell all live nodes the reason."""
         actions = list[Action]()
         self._registry.update_standings(now)
         self._end(msg.Turn.ENDED, reason, actions)
@@ -335,7 +337,7 @@ class Coordinator:
         has_work = self._has_news or is_waiting or self._registry.standings_changed(now)
         if has_work or self._has_new_waits:
             workers = sum(len(node.report.workers) for node in self._registry.nodes.values())
-            self._decides_from = now + workers * self.timeouts.decision_gap_s
+            self._decides_from = now + workers * self.timeouts.decision_gap_s  # a decision's cost grows with the job
         if self._has_new_waits and self.replicated.view is not None:
             self._look_for_deadlock(now, self.replicated.view, actions)
         self._has_news = self._has_new_waits = False
@@ -389,7 +391,11 @@ class Coordinator:
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
-        """Return the inputs of the next view, with complaints, quarantine and due times applied."""
+        """Return all that the next membership view depends on, and append the resulting warnings to `actions`.
+
+        It has the nodes' reports, the members that others can't reach, the newcomers that must back off, and the
+        earliest time at which the view may be published.
+        """
         if self.replicated.view is not None:
             self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
         state = self.replicated.state(self._registry.states(self._admission.refused), self.limits)
@@ -454,11 +460,12 @@ class Coordinator:
         view = replace(view, lineage=replicated.roster.lineage)
         took_witness = False
         if previous is None:
-            # shows after a partition whether both sides see the same storage
+            # Witness file 0 marks the job's storage: a node that doesn't see it can't compete for the later ones.
             has_witness = self._take_witness(0, is_needed=False) is True
             replicated.roster = replace(replicated.roster, witness_decides=has_witness and membership.all_resume(state))
         else:
             changes = membership.changes_in(state)
+            # A dry run tells whether this side needs the witness file, and so must wait for failing storage.
             refusal_without_witness, _ = membership.decide_split(changes, lambda: None)
             take = partial(self._take_witness, replicated.roster.claims + 1, is_needed=bool(refusal_without_witness))
             refusal, took_witness = membership.decide_split(changes, take)
@@ -478,10 +485,11 @@ class Coordinator:
         actions += self._registry.distribute_roster(self._roster(), view, evicted_nodes)
         actions += self._registry.catch_up(view, previous)
         self._registry.record_seen_epoch(self.node_id, view.epoch)
-        self._has_news = bool(replicated.roster.electorate)  # this node alone may be most of it
+        self._has_news = bool(replicated.roster.electorate)  # decide again: this node alone may confirm the view
         return True
 
     def _roster(self) -> msg.Roster:
+        """Return the roster: the list of nodes and the other state that any node needs to become the primary."""
         return self.replicated.roster_with(self.node_id, self._registry.entries(nodes_of(self.replicated.view)))
 
     def _give_up(self, reason: str, limit: str, actions: list[Action]) -> None:

@@ -55,7 +55,10 @@ class Failures:
         return self._on_newcomer_failure(failed, expected)
 
     def _on_newcomer_failure(self, failed: Failed, expected: int) -> str | None:
-        """Return why the job must end if a newcomer's error is lasting, or all workers have failed before joining."""
+        """Record the failure of a worker that has not joined; return why the job must end, or None.
+
+        It must if a restart would fail alike (`lasting`), or if all `expected` workers have raised errors.
+        """
         if failed.lasting:
             return failed.error
         if not failed.error:
@@ -66,7 +69,11 @@ class Failures:
         return f"every worker has failed before it could join: {failed.error}"
 
     def _on_member_failure(self, view: View | None, failed: Failed) -> str | None:
-        """Record a member's failure; return why the job must end if it is lasting, hits all members or repeats."""
+        """Record a member's failure; return why the job must end, or None.
+
+        It must if a restart would fail alike (`lasting`), if all members of a view have failed, or if the same step has
+        failed in `ROUNDS_MAX` views. `failed.step` is the last committed step, or -1.
+        """
         if failed.lasting:
             return failed.error
         if failed.step != self._step or len(self._errors) + len(self._killed) >= WORKERS_MAX:
@@ -252,6 +259,7 @@ class WaitGraph:
         try:
             TopologicalSorter(graph).prepare()
         except CycleError as error:
+            # The error's second argument lists the cycle, with each worker before the one that waits for it.
             waits = tuple(self._waits[pair] for pair in pairwise(reversed(error.args[1])))
             if max(wait.first_at for wait in waits) <= min(wait.last_at for wait in waits):
                 return waits
@@ -317,6 +325,7 @@ class Complaints:
         ]
         if not still_unreachable:
             return replace(state, unreachable=overdue)
+        # Evict the node with the highest index, and the primary's node only if no other is affected.
         evicted_node = max(
             (member.node_id for member in still_unreachable),
             key=lambda node_id: (node_id != self.primary_id, state.nodes[node_id].entry.index),
@@ -325,6 +334,7 @@ class Complaints:
         return replace(state, evicted=evicted)
 
     def _recent_reconnects(self, now: float) -> list[tuple[float, str]]:
+        """Return (time, worker id) for each recent view that made the members reconnect to that worker."""
         return [(at, worker) for at, worker in self._reconnects if now - at < WITHIN_LEASES * self.timeouts.suspicion_s]
 
     def published(self, now: float, state: MembershipState) -> None:

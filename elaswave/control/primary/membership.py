@@ -77,6 +77,7 @@ class Changes:
 
     @property
     def lost(self) -> bool:
+        """Whether some member has failed or is unreachable."""
         return any(status in (Status.LOST, Status.UNKNOWN) for status in self.statuses.values())
 
     @property
@@ -163,6 +164,7 @@ def _live_nodes(state: MembershipState) -> list[NodeState]:
 
 
 def _ready_workers(state: MembershipState) -> list[tuple[NodeState, WorkerRecord]]:
+    """Return the live nodes' workers that are ready to train, each with its node, by node and local rank."""
     return [
         (node, worker)
         for node in _live_nodes(state)
@@ -172,7 +174,7 @@ def _ready_workers(state: MembershipState) -> list[tuple[NodeState, WorkerRecord
 
 def lacks_processes(state: MembershipState) -> bool:
     """Return whether a job with too few workers lacks processes, rather than waiting for some to get ready."""
-    reports = [node.report for node in _live_nodes(state) if node.report.expected_workers]
+    reports = [node.report for node in _live_nodes(state) if node.report.expected_workers]  # 0 if a node leaves
     if state.view is not None:
         return len(state.view.members) + sum(report.coming for report in reports) < state.min_workers
     is_incomplete = any(len(report.workers) + report.coming < report.expected_workers for report in reports)
@@ -408,6 +410,7 @@ def coming_ranks(
         for node_id, node in state.nodes.items()
         if node.standing in (Standing.LIVE, Standing.PENDING)
     }
+    # A retired local rank gets no further process; `retired` has the id of its last worker.
     unreplaced = {worker_id for report in reports.values() for worker_id in report.retired}
     open_places = Counter(
         {node_id: report.expected_workers - len(report.retired) for node_id, report in reports.items()}
@@ -489,7 +492,7 @@ def quorum(changes: Changes) -> Quorum:
     While members of older views may not know the newest view, more than half of them must be reachable, too: otherwise
     newcomers could outvote older members that are about to continue on the other side.
     """
-    return max(_majority(changes.statuses), _majority(changes.electors))
+    return max(_majority(changes.statuses), _majority(changes.electors))  # the stricter of the two
 
 
 def _majority(statuses: Mapping[str, Status]) -> Quorum:
@@ -532,8 +535,8 @@ def all_resume(state: MembershipState) -> bool:
 def is_eligible_minority(changes: Changes) -> bool:
     """Return whether this side of a network partition has no quorum, but may continue if it takes the witness file.
 
-    It needs a member of every view that the other side may have: that side can't commit a step without this member, nor
-    drop it without the same witness file.
+    That is safe only if this side has a member of every view that the other side may be in. The other side then can't
+    commit a step without that member, and can't drop it without taking the same file.
     """
     is_needed_by_others = Status.ALIVE in (changes.electors or changes.statuses).values()
     return changes.witness_decides and is_needed_by_others and quorum(changes) is Quorum.STOP

@@ -84,6 +84,7 @@ class NodeRegistry:
             node.patience_s = self.timeouts.reconnect_s
 
     def gone(self, node_id: str) -> None:
+        """Record that a node has signed off, or its process has ended."""
         if node_id in self.nodes:
             self.nodes[node_id].gone = True
 
@@ -106,6 +107,7 @@ class NodeRegistry:
         return still_connected
 
     def update_standings(self, now: float) -> None:
+        """Decide for each node whether it is live, may still reconnect, is unreachable, or is dead."""
         self.standings = {node_id: self.standing(now, node) for node_id, node in self.nodes.items()}
 
     def standings_changed(self, now: float) -> bool:
@@ -133,6 +135,7 @@ class NodeRegistry:
         return node.entry.node_id == self.primary_id or (node.connected and node.heard_at >= certain_from)
 
     def record_seen_epoch(self, node_id: str, epoch: int) -> None:
+        """Record that a node has confirmed the membership view with this number."""
         node = self.nodes.get(node_id)
         if node is not None:
             node.seen_epoch = max(node.seen_epoch, epoch)
@@ -243,10 +246,9 @@ class NodeRegistry:
     ) -> list[Send]:
         """Return the messages that bring the roster to one node.
 
-        A node that has an older view, and is not among `member_nodes`, gets the newest view first.
-
-        With its older view and this roster, it would count the witness taken against it as its own, and take the next
-        one. New nodes need the roster first: a node must not have a view without knowing the lineage of its job.
+        A node that was dropped from the job gets the newest view first. With its old view and this roster, it would
+        believe that its own side of a partition had taken the last witness file, and would take the next one. A new
+        node gets the roster first, as it must know its job's id (lineage) before it has a view.
         """
         has_a_view = max(node.sent_epoch, node.seen_epoch) != msg.NO_EPOCH
         was_cut_off = has_a_view and node.entry.node_id not in member_nodes
@@ -293,6 +295,7 @@ class ReplicatedState:
         if self.view is not None and view.epoch <= self.view.epoch:
             return False
         self._set_view(view)
+        # Skip the view numbers that earlier primaries may have used without this node's knowledge.
         self.last_epoch = max(self.last_epoch, view.epoch + EPOCH_LEAP * (1 + node_index) - 1)
         self.roster = replace(self.roster, term=max(self.roster.term, view.term + 1))
         return True
@@ -314,6 +317,8 @@ class ReplicatedState:
     def record_view(self, state: MembershipState, view: View, *, took_witness: bool) -> None:
         """Make a published view the newest one, and update the roster's electorate, vacancies and witness count."""
         if self.view is not None:
+            # The electorate is the earlier members that still count for the quorum. None is needed once the witness
+            # file has decided a partition.
             is_decided = took_witness and membership.changes_in(state).count(membership.Status.UNKNOWN)
             electorate = frozenset() if is_decided else membership.electorate_after(state, view)
             staying = [member for member in view.members if member.worker_id in self.members]

@@ -65,14 +65,14 @@ def _reader(kind: Any) -> Reader:
     parts = get_args(kind)
     if kind is object:
         return lambda value: value
-    if origin in (Union, types.UnionType):  # with None
+    if origin in (Union, types.UnionType):  # only `X | None` is supported
         read = _reader(parts[0])
         return lambda value: None if value is None else read(value)
     if origin is tuple and parts[-1] is not Ellipsis:
         return partial(_read_tuple, [*map(_reader, parts)])
     if origin in (tuple, frozenset):
         return partial(_read_collection, origin, _reader(parts[0]))
-    if origin is not None:
+    if origin is not None:  # a mapping
         return partial(_checked, dict) if parts[1] is object else partial(_read_mapping, _reader(parts[1]))
     if is_dataclass(kind):
         return partial(_read_dataclass, kind, {name: _reader(hint) for name, hint in get_type_hints(kind).items()})
@@ -100,6 +100,7 @@ def _read_tuple(readers: list[Reader], value: Any) -> tuple[Any, ...]:
 
 
 def _read_collection(kind: Any, read: Reader, value: Any) -> Any:
+    """Read a JSON list of any length as a tuple or frozenset (`kind`), each item with `read`."""
     return kind(_read_tuple([read] * len(_checked(list, value)), value))
 
 

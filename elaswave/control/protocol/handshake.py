@@ -69,9 +69,10 @@ class Handshake:
 
     def key(self, *, for_sending: bool) -> bytes:
         """Return the key that authenticates the messages after the handshake, in one direction."""
-        return self._digest(b"I" if for_sending == self._initiator else b"R")
+        return self._digest(b"I" if for_sending == self._initiator else b"R")  # initiator's or responder's key
 
     def _tag(self, by_initiator: bool) -> bytes:
+        """Return the proof that the initiator, or else the responder, knows the secret."""
         return self._digest(b"i" if by_initiator else b"r")
 
     def _digest(self, direction: bytes) -> bytes:

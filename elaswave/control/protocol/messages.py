@@ -424,6 +424,7 @@ def delta_between(old: View, new: View) -> NewView:
     """Return the message that turns view `old` into `new`, with only the members that differ; see `apply_delta`."""
     before = {member.worker_id: member for member in old.members}
     after = {member.worker_id: member for member in new.members}
+    # A changed member is sent as gone and new. Addresses are compared apart, as `==` ignores them.
     moved = {
         worker_id
         for worker_id in before.keys() & after.keys()

@@ -54,7 +54,7 @@ class Tls:
         context.check_hostname = False  # nodes have no fixed names; the secret, or the authority, authenticates them
         context.verify_mode = ssl.CERT_NONE if authority is None else ssl.CERT_REQUIRED
         try:
-            context.load_cert_chain(certificate, key, password=lambda: "")
+            context.load_cert_chain(certificate, key, password=lambda: "")  # never prompt for a passphrase
         except (OSError, ValueError) as error:
             problem = f"does not match {certificate}, or has a passphrase ({_reason(error)})"
             raise ConfigError("elasticity.tls_key", str(key), problem) from error

@@ -42,6 +42,7 @@ class Packer:
         self._recent: dict[int, tuple[Message, bytes]] = {}  # by id, which stays unique while the message is kept
 
     def pack(self, message: Message) -> bytes:
+        """Return a message's bytes, from a small cache of the most recently used messages if possible."""
         _, body = self._recent[id(message)] = self._recent.pop(id(message), None) or (message, pack(message))
         if len(self._recent) > PACKED_KEPT:
             del self._recent[next(iter(self._recent))]
@@ -70,6 +71,7 @@ def unpack(body: bytes) -> Message:
 
 
 def _no_constant(name: str) -> NoReturn:
+    """Refuse NaN and Infinity, which Python's JSON parser would accept."""
     raise ValueError(f"{name} is not JSON")
 
 
@@ -116,6 +118,7 @@ class Channel:
 
     @property
     def ready(self) -> bool:
+        """Whether the peer has authenticated itself, so that messages can be sent."""
         return self._sent_tags is not None
 
     def send(self, message: Message) -> None:
@@ -142,6 +145,7 @@ class Channel:
         return len(body).to_bytes(_LENGTH_BYTES, "big") + self._sent_tags.next(body) + body
 
     def _put(self, data: bytes) -> None:
+        """Queue bytes for the socket, encrypted if the connection uses TLS."""
         if self._tunnel is None:
             self.outgoing += data
         else:

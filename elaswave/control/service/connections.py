@@ -47,7 +47,7 @@ class _Worker:
 def _watch_of(pid: int, ticks: int = 0) -> ProcessWatch | None:
     try:
         return ProcessWatch.open(pid, ticks)
-    except OSError:  # no descriptor is left; a process's connection tells of its end, too
+    except OSError:  # out of file descriptors; the process's closed connection will show its end
         return None
 
 
@@ -174,7 +174,7 @@ class WorkerConnections:
         """Send a message; a worker that doesn't read its messages counts as disconnected."""
         worker = self._workers.get(worker_id)
         if worker is not None and not self._reactor.send(worker.stream, message):
-            self._reactor.notify(lambda: self._hang_up(worker))  # an input, so not in the middle of the actions
+            self._reactor.notify(lambda: self._hang_up(worker))  # later: the pending actions must run first
 
     def mark_interrupted(self, epochs: range) -> None:
         """Show all workers, without a message that they must read, that no step can complete in these views."""
@@ -241,11 +241,11 @@ class NodeConnections:
         self._listeners: list[socket.socket] = []
         self._peers: dict[int, _Peer] = {}
         self._last_peer_key = 0
-        self._link: _Link | None = None
-        self._node_processes: set[ProcessWatch] = set()
-        self._seeds_held: set[msg.Address] = set()
+        self._link: _Link | None = None  # the connection to the primary, or to a candidate for it
+        self._node_processes: set[ProcessWatch] = set()  # of the other nodes on this host
+        self._seeds_held: set[msg.Address] = set()  # rendezvous endpoints that this primary has taken over
         self._next_claim_at = 0.0
-        self._claiming = threading.Lock()
+        self._claiming = threading.Lock()  # held while a thread announces this primary at the rendezvous endpoints
         self._dial_timeout_s = max(0.5, service.timeouts.suspicion_s / 2)
         self._keepalive = Keepalive(service.timeouts, service.clock)
         self._listen(listener)
@@ -327,7 +327,7 @@ class NodeConnections:
         if peer is None:
             return
         if not self._reactor.send(peer.stream, message):
-            self._reactor.notify(lambda: self._hang_up(peer))  # an input, so not in the middle of the actions
+            self._reactor.notify(lambda: self._hang_up(peer))  # later: the pending actions must run first
         elif isinstance(message, msg.NodeWelcome):
             self._keepalive.add(peer.stream)
 
@@ -351,7 +351,7 @@ class NodeConnections:
             try:
                 sock = tcp.dial(address, self._dial_timeout_s)
             except OSError as error:
-                dial_error = error
+                dial_error = error  # `error` is unbound when the lambda runs
                 self._reactor.notify(lambda: self._dial_failed(link, dial_error))
             else:
                 self._reactor.notify(lambda: self._dial_connected(link, sock))
@@ -371,7 +371,7 @@ class NodeConnections:
         """Report a failed attempt to reach a possible primary to the state machine, unless it was given up before."""
         if link is self._link:
             self.drop_link()
-            # only for the final error of a new node: the search is slow on hosts with many processes
+            # Name the process that holds the port, but only in a new node's error, as finding it is slow.
             is_stranger = self._core.index is None and isinstance(error, ProtocolError | SilentPeer)
             if is_stranger and (holder := tcp.holder_of(link.address)):
                 error.add_note(holder)
@@ -403,6 +403,7 @@ class NodeConnections:
             self._reactor.send(self._link.stream, message)
 
     def drop_link(self) -> None:
+        """Close the connection to the primary, or abandon the attempt to open it."""
         if self._link is not None and self._link.stream is not None:
             self._keepalive.streams.discard(self._link.stream)
             self._reactor.close_stream(self._link.stream)
@@ -434,7 +435,10 @@ class NodeConnections:
             threading.Thread(target=self._claim, args=(claims,), name="elaswave-claim", daemon=True).start()
 
     def _claim(self, claims: list[tuple[msg.Address, msg.Claim]]) -> None:
-        """Listen on each seed if possible, or else deliver the claim to it. Runs in a separate thread."""
+        """Listen at each rendezvous endpoint that is free on this host; tell the others that this node is the primary.
+
+        This runs in a separate thread, as it may block.
+        """
         try:
             for seed, claim in claims:
                 with contextlib.suppress(OSError, ProtocolError):

@@ -286,7 +286,7 @@ class NodeService:
     @property
     def job_started(self) -> str:
         """UTC start time of the job, the same on all its nodes; waits and raises like `node_index`."""
-        _ = self.node_index
+        _ = self.node_index  # waits until this node is admitted
         assert self._core is not None
         return self._core.started
 
@@ -363,7 +363,10 @@ class NodeService:
         self._post_to_thread(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))
 
     def announce(self, member_id: str, address: Mapping[str, object]) -> None:
-        """Make this node one member, in place of workers; every node finds its newest `address` in the view."""
+        """Join the job as a single member that stands for all of this node's processes.
+
+        The other nodes see its newest `address` in the view; agents use that to tell each other their state.
+        """
         member = WorkerRecord(worker_id=member_id, pid=os.getpid(), local_rank=0, join=Join(address=address))
         self._post_to_thread(lambda core, now: core.workers.announce(member))
 

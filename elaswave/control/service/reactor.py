@@ -51,7 +51,7 @@ class Reactor:
 
     def poll(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for events; call the ready descriptors' handlers, then what `notify` has queued."""
-        ready = self._epoll.poll(timeout_s, len(self._handlers))  # all, or an unread peer would seem silent
+        ready = self._epoll.poll(timeout_s, len(self._handlers))  # take all events, or an unread peer would seem silent
         handlers = [self._handlers[descriptor] for descriptor, _ in ready]
         for (descriptor, events), handler in zip(ready, handlers, strict=True):
             if self._handlers.get(descriptor) is not handler:  # closed meanwhile; its number may be in use again

@@ -25,10 +25,11 @@ _NOT_OURS = frozenset({errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EACCES})
 
 
 def listen(host: str, port: int) -> socket.socket:
+    """Return a non-blocking listener; it uses IPv6 if the host has no IPv4 address."""
     try:
         listener = socket.create_server((host, port), backlog=BACKLOG)
     except OSError as error:
-        if error.errno is None or error.errno >= 0:
+        if error.errno is None or error.errno >= 0:  # only a failed name lookup has a negative code
             raise
         listener = socket.create_server((host, port), family=socket.AF_INET6, backlog=BACKLOG)  # no IPv4 address
     listener.setblocking(False)
@@ -43,7 +44,7 @@ def listen_on_seed(seed: Address) -> socket.socket | None:
     except OSError as error:
         if error.errno in _NOT_OURS:
             return None
-        if error.errno is None or error.errno >= 0:
+        if error.errno is None or error.errno >= 0:  # only a failed name lookup has a negative code
             raise
         is_own_name = socket.gethostname() in (host, host.partition(".")[0])  # a pod starts before its name resolves
         return _listen_anywhere(port) if is_own_name else None
@@ -95,6 +96,7 @@ def routed_address(seeds: Sequence[Address]) -> str | None:
 
 
 def _default_address() -> str | None:
+    """Return this host's address on its default route; None without one."""
     addresses = filter(None, map(_source_address, (OUTSIDE, OUTSIDE_6)))
     return next((address for address in addresses if not is_loopback(address)), None)
 

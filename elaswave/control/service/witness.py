@@ -58,6 +58,6 @@ def _create(path: Path, owner: str) -> bool | None:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
         return False
-    with suppress(OSError), os.fdopen(descriptor, "w") as file:  # the name counts, also on a full disk
+    with suppress(OSError), os.fdopen(descriptor, "w") as file:  # only the file's existence counts
         file.write(owner + "\n")
     return True
