@@ -35,6 +35,7 @@ def exchange_notes(
     mesh = group.mesh
     peers = [group.members[rank] for rank in receivers]
     mesh.await_links(peers)
+    # The first frame has the note's length and its start; the rest of a long note follows as a plain message.
     head = len(note).to_bytes(SIZE_BYTES) + note[:HEAD_BYTES]
     frame = pack(FrameKind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(head)) + head
     for link in filter(None, map(mesh.links.get, peers)):
@@ -49,12 +50,12 @@ def exchange_notes(
 
 
 def _receive_notes(group: "Group", tag: int, senders: Sequence[int]) -> list[bytes]:
-    """Wait for the notes of `senders` in the round `tag`, and return them in that order."""
+    """Wait for the bytes that `senders` have sent in the round `tag` of a collective; return them in that order."""
     inbox = group.mesh.inbox
     keys = [group.key(rank, tag) for rank in senders]
 
     def missing() -> list[str]:
-        return [key[0] for key in keys if key not in inbox.notes]
+        return [key[0] for key in keys if key not in inbox.notes]  # a key begins with the sender's id
 
     group.mesh.wait(lambda: not missing(), what=lambda: f"group {group.name}, members {missing()}", needs=missing)
     notes = list[bytes]()
@@ -79,7 +80,10 @@ def split_head(payload: bytes) -> tuple[bytes, int]:
 
 
 def reduce_bytes(group: "Group", value: bytes, merge: Merge) -> bytes:
-    """Merge the members' values on their way up the tree, and return the result on all members."""
+    """Merge the members' values on their way up the tree, and return the result on all members.
+
+    `merge` gets some values in order of rank, and whether they cover the whole group.
+    """
     tag = group.next_tag()
     if group.size <= DIRECT_MEMBERS_MAX:
         values = exchange_notes(group, tag, value, receivers=group.peer_ranks, senders=group.peer_ranks)
@@ -131,7 +135,7 @@ def all_reduce_in_order(group: "Group", source: np.ndarray, out: np.ndarray, dty
 def all_reduce_integers(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
     """Sum integers over all members into `out`, with every subtree adding its own.
 
-    They travel compressed, as a member fills only its own few slots of a vote.
+    They travel compressed, as most are zeros: in a step's vote, each member fills only its own few slots.
     """
 
     def unpacked(value: bytes) -> np.ndarray:

@@ -37,7 +37,7 @@ class BackgroundReader:
         self._board = board.numpy()
         links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
         self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
-        self._never_set = threading.Event()  # to pause on
+        self._never_set = threading.Event()  # only used to sleep
 
     def serves(self, group: "Group") -> bool:
         """Return whether this reader belongs to the group, and the mesh has not been edited since."""
@@ -52,6 +52,7 @@ class BackgroundReader:
         self._barrier()
 
     def _copy_from_member(self, rank: int, transfers: Sequence[Transfer]) -> None:
+        """Copy pieces of a member's memory; raise PeerLost, without a view's number, if it can't be read any more."""
         _, memory = self._peers[rank]
         if memory is None or not memory.copy(transfers):
             raise PeerLost(0)
@@ -61,9 +62,11 @@ class BackgroundReader:
 
         It polls the counters in the members' memory, as this thread may send no messages.
         """
+        # A board is [rounds so far, number of the last even round, number of the last odd round]. Two numbers are
+        # enough, as no member gets more than one round ahead.
         count = int(self._board[0]) + 1
         self._board[1 + count % 2] = number
-        self._board[0] = count  # a member that sees this goes on, by one round at most
+        self._board[0] = count  # written last, as it lets the others go on
         numbers = []
         for rank in range(self.size):
             board = self._board if rank == self.rank else np.zeros_like(self._board)
@@ -76,10 +79,11 @@ class BackgroundReader:
                     if not self.serves(self._group):
                         raise PeerLost(0)
             if rank != self.rank:
-                self._read_board(rank, board)  # the number was there before the round
+                self._read_board(rank, board)  # again: the last read may have had the new count, but the old number
             numbers.append(int(board[1 + count % 2]))
         return numbers
 
     def _read_board(self, rank: int, board: np.ndarray) -> None:
+        """Copy a member's barrier counters from its memory into `board`."""
         board_address, _ = self._peers[rank]
         self._copy_from_member(rank, [(board_address, address_of(board), board.nbytes)])

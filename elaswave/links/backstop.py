@@ -86,7 +86,7 @@ class Backstop:
         compiled = library.load(library.BACKSTOP)
         if compiled is None or (revoke := _nccl_function("ncclCommRevoke")) is None:
             return
-        # This keeps Python's lock, which the main thread might otherwise take for good just before the abort.
+        # PYFUNCTYPE keeps the GIL in the call, or the main thread might take it for good just before the abort.
         self._disarm = ctypes.PYFUNCTYPE(ctypes.c_int32, ctypes.c_void_p)(("elaswave_backstop_disarm", compiled))
         signs = self._signs, len(self._signs)
         arguments = ctypes.byref(self._shared), *signs, POLL_MS, FROZEN_POLLS, revoke, communicator
@@ -112,10 +112,12 @@ class Backstop:
         self._shared.polls_without_python = 0
 
     def note_group_ended(self) -> None:
+        """Tell the C thread that the process group has ended, which is a sign of a failure, too."""
         self._shared.has_group_ended = 1
 
     @property
     def has_revoked(self) -> bool:
+        """Whether the C thread has begun to revoke the communicator, so that its results are invalid."""
         return self._shared.state >= REVOKING
 
     def disarm(self) -> None:

@@ -68,6 +68,8 @@ def reduce_scatter(
     """Sum this member's spans of `source` over all members into `out`.
 
     Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it.
+
+    `cuts` has each member's spans, as byte ranges.
     """
     runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
     exchange = PieceExchange(group, source, runs, out)
@@ -82,7 +84,7 @@ def reduce_scatter(
 def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
     """Gather all members' parts into `out`, with every member sending its part to all others.
 
-    Whole spans are received in place.
+    `cuts` has, by rank, the byte ranges of `out` that a member's part fills. They are received in place.
     """
     tag = group.next_tag()
     mesh = group.mesh
@@ -112,6 +114,7 @@ def all_gather_in_ring(group: "Group", source: np.ndarray, out: np.ndarray, cuts
     previous = group.key((group.rank - 1) % group.size, tag)
     following = group.key((group.rank + 1) % group.size, tag)
     scatter(source, cuts[group.rank], out)
+    # `parts[hops]` belongs to the member so many places back; each is passed on once it has arrived.
     parts = [[out[start:stop] for start, stop in cuts[group.rank - hops].tolist()] for hops in range(group.size)]
     receiving = [[mesh.inbox.post(previous, span) for span in part] for part in parts[1:]]
     for part, next_part in zip(parts[:-1], receiving, strict=True):
@@ -191,7 +194,7 @@ class PieceExchange:
         They are valid until the next call.
         """
         if number:
-            self._post(number - 1 + BUFFERS_PER_MEMBER)
+            self._post(number - 1 + BUFFERS_PER_MEMBER)  # reuses the buffers of the previous piece
         self._send(number + PIECES_AHEAD)
         handles, parts = self._posted.popleft()
         wait(self._group, handles)
@@ -264,6 +267,7 @@ def meet(group: "Group", number: int = 0) -> list[int]:
 
 
 def _exchange_addresses(group: "Group", address: int) -> Addresses:
+    """Tell all peers a memory address, and return theirs by worker id. This is also a barrier."""
     return dict(zip(group.peers, meet(group, address), strict=True))
 
 
@@ -364,6 +368,7 @@ def copy_from_member(group: "Group", rank: int, transfers: Sequence[Transfer]) -
 
 
 def table_of(tensors: Sequence[torch.Tensor | None]) -> Table:
+    """Return the address and the element size of each tensor; (0, 0) for None."""
     return [(0, 0) if tensor is None else (tensor.data_ptr(), tensor.itemsize) for tensor in tensors]
 
 

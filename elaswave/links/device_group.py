@@ -163,11 +163,12 @@ class DeviceGroup(NoMemoryAccess):
                 arrived, on_host, part = in_flight.popleft()
                 staging.mesh.await_device(arrived)
                 packed_spans = _packed(part)
-                whole = staging.incoming.take(packed_spans[-1][0][1], out.dtype)
+                whole = staging.incoming.take(packed_spans[-1][0][1], out.dtype)  # up to the last span's end
                 self._group.all_gather(on_host, whole, packed_spans)
                 copy_next()
                 for rank, (member, ((start, stop),)) in enumerate(zip(part, packed_spans, strict=True)):
-                    source = x[gathered:] if rank == self.rank else whole[start:stop]  # it never left the device
+                    # This member's own part is still on the device.
+                    source = x[gathered:] if rank == self.rank else whole[start:stop]
                     spread(source, member, out)
                 staging.incoming.release_after(record_event(self.device))
                 gathered += len(on_host)
@@ -200,7 +201,7 @@ class DeviceGroup(NoMemoryAccess):
     def _copy_to_host(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
         """Begin to copy spans of `x` into a pinned buffer; return the copy's event, the buffer, and the spans in it."""
         packed_spans = _packed(spans)
-        on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)
+        on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)  # up to the last span's end
         offset = 0
         pairs = list[tuple[torch.Tensor, torch.Tensor]]()
         for start, stop in (span for member in spans for span in member):
@@ -223,6 +224,7 @@ def _bytes_from(start: int, messages: Messages) -> list[torch.Tensor]:
 
 
 def _with_ranks(tensors: Sequence[torch.Tensor], messages: Messages) -> Messages:
+    """Return the messages with these tensors in place of their own."""
     return [(rank, tensor) for (rank, _), tensor in zip(messages, tensors, strict=True)]
 
 

@@ -116,6 +116,7 @@ class Guard:
                     self._group.end()
 
     def _has_lost_member(self) -> bool:
+        """Return whether a connection to a worker has closed, or the node has seen a failure in this view."""
         return any(link.is_closed for link in self._links) or self._mesh.is_interrupted_since(self._epoch)
 
     def _check_progress(self) -> None:

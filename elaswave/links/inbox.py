@@ -48,12 +48,16 @@ class Send(PendingMessage):
         self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
-        """Send as much of the message as the link allows, and set `done` once the buffer may change again."""
+        """Send as much of the message as the link allows, and set `done` once the buffer may change again.
+
+        A peer on this host reads a large message from this process's memory: from the buffer itself (offers) if the
+        send is `patient`, which means of low priority, and otherwise from copies (loans).
+        """
         if self.patient and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
         elif not self.patient and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)
-        elif self.sent_bytes < max(len(self.buffer), 1):
+        elif self.sent_bytes < max(len(self.buffer), 1):  # an empty message needs a frame, too
             self._push_inline(link)
         elif link.is_idle:
             self.done = True
@@ -105,7 +109,7 @@ class Send(PendingMessage):
             last = start + size == total
             header = pack(FrameKind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size)
             link.send(header, view[start : start + size])
-            self.sent_bytes = start + max(size, 1)
+            self.sent_bytes = start + max(size, 1)  # an empty message counts as one byte, to mark it as sent
         self.done = link.is_idle
 
 
@@ -122,7 +126,10 @@ class Outbox:
         return bool(self._urgent or self._patient)
 
     def start(self, key: Key, buffer: np.ndarray, *, patient: bool = False) -> Send:
-        """Begin to send a flat uint8 array; it must not change until the handle is done."""
+        """Begin to send a flat uint8 array; it must not change until the handle is done.
+
+        `key` is (peer, group, epoch, tag). A `patient` send has low priority, and lets other messages overtake it.
+        """
         send = Send(key, buffer, patient)
         peer = key[0]
         link = self._links.get(peer)
@@ -189,8 +196,9 @@ class Inbox:
         self._posted: dict[Key, deque[Receive]] = {}
         self._early_frames: dict[Key, deque[EarlyFrame]] = {}
         self._early_bytes = 0
-        self._keys_with_gap = set[Key]()  # a piece was lost with its sender, and later frames must not take its place
-        self._links_awaiting_epoch: dict[str, Link] = {}
+        # Keys of which a piece couldn't be read from a dead sender; later frames must not take its place.
+        self._keys_with_gap = set[Key]()
+        self._links_awaiting_epoch: dict[str, Link] = {}  # peers that want to hear of this worker's next epoch
 
     def enter(self, epoch: int, members: set[str]) -> None:
         """Enter a new epoch: drop all posted receives, and what has arrived for older epochs."""
@@ -200,6 +208,7 @@ class Inbox:
         while self._links_awaiting_epoch:
             self._tell_epoch(self._links_awaiting_epoch.popitem()[1])
         self._posted.clear()
+        # A key is (peer, group, epoch, tag).
         for key in [key for key in self._early_frames if key[2] < epoch]:
             self._discard_early_frames(key)
         self._keys_with_gap = {key for key in self._keys_with_gap if key[2] >= epoch}
@@ -208,7 +217,7 @@ class Inbox:
 
     def post(self, key: Key, buffer: np.ndarray) -> Receive:
         """Begin to receive the next message of a key into `buffer`, starting with frames that have arrived early."""
-        receive = Receive(key[0], buffer)
+        receive = Receive(key[0], buffer)  # a key begins with the sender's id
         self._posted.setdefault(key, deque()).append(receive)
         while not receive.done and self._next_receive(key) is receive:
             if (early := _pop(self._early_frames, key)) is None:
@@ -238,7 +247,7 @@ class Inbox:
             if epoch == self.epoch:
                 self.progressing_peers.add(link.peer)
             return
-        if kind == FrameKind.EPOCH and frame.place:
+        if kind == FrameKind.EPOCH and frame.place:  # the peer asks to be told of a newer epoch
             self._links_awaiting_epoch[link.peer] = link
         if epoch < self.epoch:
             if kind == FrameKind.EPOCH and self._links_awaiting_epoch.pop(link.peer, None):
@@ -282,7 +291,7 @@ class Inbox:
                 self._discard_early_frames(key)
                 return
         elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
-            receive.view[start:stop] = payload
+            receive.view[start:stop] = payload  # unless the socket has read it into place
         receive.received_bytes = stop
         if frame.last:
             receive.done = True
@@ -290,7 +299,8 @@ class Inbox:
 
     def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
         """Keep a frame that has arrived before its receive was posted."""
-        if frame.kind == FrameKind.LOAN:  # a peer that has too many loans could not send what this worker waits for
+        # A loan's data is in the sender's memory. Fetch it now: the sender stalls while too many pieces are unread.
+        if frame.kind == FrameKind.LOAN:
             copy = np.empty(frame.size, np.uint8)
             if not _read_offer(link, frame, copy):
                 self._keys_with_gap.add(key)
@@ -369,7 +379,7 @@ class EpochWatch:
         """
         if self.interrupted_by_epoch > self.epoch:
             return self.interrupted_by_epoch
-        # a short lead is normal: who enters the next view at the end of a step is ahead of those without the commit
+        # A peer may be in a newer epoch for a moment, just because it has finished the step first.
         if newest_peer_epoch > self.epoch:
             if self._ahead_since_s is None:
                 self._ahead_since_s = now

@@ -41,6 +41,7 @@ Transfer = tuple[int, int, int]  # an address in the peer's memory, one in this 
 
 class ReadProbe:
     def __init__(self) -> None:
+        """Make a random token, and publish it with its address: a peer that finds it there can read this memory."""
         self._token = np.frombuffer(os.urandom(_TOKEN_BYTES), np.uint8)
         self.published = struct.pack("<Q", address_of(self._token)) + self._token.tobytes()
         # where the Yama security module restricts access, permit it to this worker's siblings
@@ -56,7 +57,10 @@ class PeerMemory:
         return self.copy([(address, address_of(out), len(out))])
 
     def copy(self, transfers: Sequence[Transfer]) -> bool:
-        """Copy pieces of the process's memory into local memory; false as in `read`."""
+        """Copy pieces of the process's memory; return False if it has ended, or an address isn't mapped there.
+
+        Each transfer is (address there, address here, number of bytes).
+        """
         while transfers := [transfer for transfer in transfers if transfer[2]]:
             num_read = self._copy_some(transfers[:PIECES_MAX])
             if num_read <= 0:
@@ -94,7 +98,7 @@ def attach_peer_memory(sock: socket.socket, probe: bytes) -> PeerMemory | None:
     """Return access to the memory of a unix socket's peer, which has sent `probe`; None if it can't be read."""
     if len(probe) != PROBE_BYTES:
         return None
-    memory = PeerMemory(credentials(sock)[0])
+    memory = PeerMemory(credentials(sock)[0])  # the peer's pid
     token = np.empty(_TOKEN_BYTES, np.uint8)
     (address,) = struct.unpack_from("<Q", probe)
     return memory if memory.read(address, token) and token.tobytes() == probe[-_TOKEN_BYTES:] else None
@@ -223,7 +227,7 @@ class Link:
         self.peer_reads_memory = False
         self.offers = 0
         self.loans: dict[int, np.ndarray] = {}
-        self._late_loans = self.loans  # of the epoch before: a peer that is still in it may read them
+        self._late_loans = self.loans  # those of the previous epoch, which a late peer may still read
         self._peer_probe = b""
         self._queue: deque[_QueuedFrame] = deque()
         self._wants_write = False
@@ -265,7 +269,7 @@ class Link:
         except OSError:
             self._stop_writing()
             return
-        if _advance(queued, sent) < 0:
+        if _advance(queued, sent) < 0:  # a part is still unsent
             self._enqueue(queued)
 
     @property
@@ -274,6 +278,7 @@ class Link:
 
     @property
     def is_idle(self) -> bool:
+        """Whether the kernel has taken all that was queued, and the peer still reads."""
         return not self._queue and not self.is_write_closed
 
     @property
@@ -281,6 +286,7 @@ class Link:
         """Whether the peer's host has stopped acknowledging; it still does when only the worker doesn't read."""
         if self.is_on_same_host:
             return False
+        # The first three bytes of `struct tcp_info`.
         state, _, retries = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
         return retries >= (DIAL_RETRIES_MAX if state == SYN_SENT else RETRIES_MAX)
 
@@ -324,7 +330,7 @@ class Link:
         Unsent frames are dropped, a half-sent one is finished, and the rest of a half-received payload is discarded.
         """
         self.offers = 0
-        self._late_loans = self.loans
+        self._late_loans = self.loans  # keep these copies alive, as a peer in the old view may still read them
         self.loans = {}
         self._queue = deque(queued for queued in self._queue if queued.started)
         if self._payload_rest is not None:

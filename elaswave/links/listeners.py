@@ -50,11 +50,11 @@ class Listeners:
         return listener
 
     def accept(self, fd: int) -> socket.socket | None:
-        """Accept a connection at the listener `fd`; return None if it has closed, or there are too many strangers."""
+        """Accept a connection at the listener `fd`; None if it has closed, or too many have not authenticated yet."""
         try:
             sock, _ = self.sockets[fd].accept()
         except OSError as error:
-            if error.errno == errno.EMFILE and not self.strangers:  # theirs would be free again
+            if error.errno == errno.EMFILE and not self.strangers:  # unauthenticated ones would soon free some
                 why = "a worker may need one for each other worker; raise the hard limit (ulimit -Hn) on all hosts"
                 raise LaunchError(f"this worker has as many open files as it may have: {why}") from error
             return None

@@ -95,15 +95,15 @@ class Mesh:
         self._wanted: dict[str, float] = {}  # workers without a link, each with the time of its next dial
         self._dialled: dict[str, Link] = {}  # connections from here that are not up yet
         self._unsent_notes: dict[str, dict[int, bytes]] = {}  # frames by worker and tag, until it has a link
-        self._last_notes: dict[tuple[str, int], bytes] = {}  # from here, by worker and tag
+        self._last_notes: dict[tuple[str, int], bytes] = {}  # the last note sent, by worker and tag
         self._scratch = np.empty(0, np.uint8)
         self.watcher: WaitWatcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
         self.is_interrupted_since: Callable[[int], bool] = lambda _: False
         self._link_event_count = 0
-        self._has_own_core = False  # otherwise busy polling would delay the workers that it waits for
+        self._has_own_core = False  # the host has a core for each worker, so busy polling delays nobody
         self.edit_count = 0
-        self._view_addresses: Mapping[str, Mapping[str, object]] = {}  # workers of a later view may have links, too
+        self._view_addresses: Mapping[str, Mapping[str, object]] = {}  # of the current view's members, by worker id
         self._attached: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
         self._notifier: DeviceNotifier | None = None
         self._create_listeners = partial(Listeners, host_id=host_id, transport=transport, bind=bind)
@@ -181,9 +181,9 @@ class Mesh:
         return self._groups[name]
 
     def send_note(self, peer: str, tag: int, payload: bytes) -> None:
-        """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here.
+        """Send a peer a few bytes outside of all groups; they replace this worker's earlier note of the same tag.
 
-        Notes count up: one is sent only if it compares as greater than the last one of this epoch.
+        A note is sent only if its bytes compare as greater than those of the last one in this epoch, as a counter's do.
         """
         if payload <= self._last_notes.get((peer, tag), b""):
             return
@@ -197,7 +197,7 @@ class Mesh:
 
     def notes_with(self, tag: int) -> dict[str, bytes]:
         """Return each sender's newest note of this tag in the current epoch."""
-        wanted = NO_GROUP, self.epoch, tag
+        wanted = NO_GROUP, self.epoch, tag  # a key is (sender, group, epoch, tag)
         return {key[0]: bytes(payload) for key, payload in self.inbox.notes.items() if key[1:] == wanted}
 
     def newest_note(self, tag: int) -> bytes:
@@ -239,7 +239,7 @@ class Mesh:
         self._epoch_watch.enter(epoch)
         links = self.links
         for peer in links.keys() - addresses.keys():
-            if peer in self._view_addresses:
+            if peer in self._view_addresses:  # any other peer belongs to a later view
                 self._drop(links[peer])
         for peer in self._dialled.keys() - addresses.keys():
             self._drop(self._dialled[peer])
@@ -257,7 +257,7 @@ class Mesh:
         self.inbox.enter(epoch, members)
         if not tree.is_large(len(addresses)):
             for peer in members - links.keys():
-                if peer < self.worker_id:
+                if peer < self.worker_id:  # of two workers, the one with the larger id connects
                     self.request_link(peer)
             self._wait_until_linked(members)
 
@@ -266,7 +266,7 @@ class Mesh:
 
     def request_link(self, peer: str) -> None:
         """Ask for a link to a peer, without blocking. It is made while both workers poll or wait."""
-        self._wanted.setdefault(peer, 0.0)
+        self._wanted.setdefault(peer, 0.0)  # the time of the next attempt: at once
 
     def await_links(self, peers: Iterable[str]) -> None:
         """Ask for the missing links to these workers, and wait for them; links broken in this epoch are skipped."""
@@ -321,11 +321,11 @@ class Mesh:
     ) -> None:
         """Make progress until `done()`, which is called after every event, and every `poll_s` seconds.
 
-        `what` describes the wait for reports; `needs` returns the workers whose messages are missing. Raises
-        DeadlineExceeded after `timeout_s`, by default the mesh's since the last `announce_progress` of a peer.
-        Raises PeerLost when a newer view interrupts, or must
-        be about to arrive: for `LEFT_BEHIND_S` the link to a needed worker has been closed, or another member has been
-        in a newer epoch.
+        `what` describes the wait for reports; `needs` returns the workers whose messages are missing.
+
+        Raises DeadlineExceeded after `timeout_s`. By default that is the mesh's timeout, which restarts whenever a peer
+        calls `announce_progress`. Raises PeerLost when a newer view interrupts, or must be about to arrive: for
+        `LEFT_BEHIND_S`, the link to a needed worker has been closed, or another member has been in a newer epoch.
         """
         if done():
             return
@@ -402,7 +402,7 @@ class Mesh:
                 self.request_link(peer)
             if (link := self.links.get(peer)) is not None and link not in asked:
                 asked.add(link)
-                link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))
+                link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))  # `place=1` makes it a question
 
     def _next_events(self, timeout_s: float, busy_until_s: float) -> list[tuple[int, int]]:
         """Return the next epoll events: poll busily until `busy_until_s`, then block for up to `timeout_s`.
@@ -489,9 +489,10 @@ class Mesh:
     def on_link_up(self, link: Link) -> None:
         """Put an authenticated link to use; of two links to the same worker, keep the newer one.
 
-        A connection from the smaller id only asks for a link, so it is dropped.
+        Links are opened by the worker with the larger id. A connection from the smaller id is only a request for one,
+        so it is dropped.
         """
-        if self._end_introduction(link) == (self.worker_id < link.peer):  # the smaller id only asks for a link
+        if self._end_introduction(link) == (self.worker_id < link.peer):  # the smaller id has opened it
             self._drop(link)
             if link.peer not in self.links:
                 self.request_link(link.peer)
@@ -530,10 +531,12 @@ class Mesh:
             self._suspect(peer, "the link is still broken")
 
     def want_write(self, link: Link, wanted: bool) -> None:
+        """Start or stop watching a link's socket for room to write."""
         if not link.is_closed:
             self._epoll.modify(link.fd, select.EPOLLIN | (select.EPOLLOUT if wanted else 0))
 
     def _suspect(self, peer: str, why: str) -> None:
+        """Report a peer that can't be reached; its node decides whether it is dead."""
         if self._on_broken is not None:
             self._on_broken(peer, why)
 

@@ -1,7 +1,7 @@
 """The record of NCCL's crashes and wrong results in a run, which outlives all workers.
 
-Each fault is an empty file in the run folder, as a signal handler can create one. Its name ends with the number of
-workers of which it speaks for one.
+Each fault is an empty file in the run folder, as a signal handler can create one. A crash's name ends with the
+number of workers that the job had.
 """
 
 import os
@@ -53,6 +53,7 @@ class NcclFaults:
         return "most workers have crashed inside it" if 2 * _crashed_share(names) > 1 else ""
 
     def _names(self) -> list[str]:
+        """Return the names of the files that record faults; none if their folder can't be read."""
         return [] if self._folder is None else outages.attempt(partial(os.listdir, self._folder), list[str]())
 
 
@@ -62,5 +63,6 @@ def _create(path: Path) -> None:
 
 
 def _crashed_share(names: list[str]) -> Fraction:
+    """Return the fraction of the workers that have crashed: each file named `...-of-N` counts as 1/N."""
     sizes = (name.rpartition(SEPARATOR)[2] for name in names)
     return sum((Fraction(1, int(size)) for size in sizes if size.isdecimal() and int(size)), Fraction())

@@ -218,6 +218,7 @@ def _operation(opts: Any) -> Any:
 
 
 def _is_average(opts: Any) -> bool:
+    """Return whether a reduction is an average, and not a sum; raise ValueError if it is neither."""
     operation = _operation(opts)
     if operation == ReduceOp.AVG:
         return True

@@ -111,7 +111,7 @@ def _merge(topic: str, summaries: Mapping[str, Summary], messages: list[bytes], 
         return _join(head_lines[0], merged_runs)
     parts = [values for line in head_lines if (values := _values_in(line, topic, summaries)) is not None]
     if len(parts) < len(messages):
-        return _join(_encode(None), [])
+        return _join(_encode(None), [])  # makes all members raise TopicsDiffer
     return _join(_encode([topic, _merge_summaries(summaries, parts, is_whole=is_whole)]), merged_runs)
 
 
@@ -133,6 +133,7 @@ def _values_in(head_line: bytes, topic: str, summaries: Mapping[str, Summary]) -
 
 
 def _join(head_line: bytes, runs: Iterable[tuple[int, bytes]]) -> bytes:
+    """Build a message from its first line and its rows, each with the hexadecimal count of members that have it."""
     return b"\n".join([head_line, *(b"%x %b" % run for run in runs)])
 
 

@@ -40,7 +40,11 @@ class Balance:
 
 
 def wrong_routes(balances: Sequence[Balance]) -> list[str]:
-    """Return the kinds of operations whose results are wrong, given the balances of all members."""
+    """Return the kinds of operations whose results are wrong, given the balances of all members.
+
+    A balance has the checksums of a member's inputs minus those of its results, so all balances must add up to zero:
+    exactly for integers, and within rounding for floats.
+    """
     tolerance = DEVIATIONS * math.sqrt(sum(balance.variance for balance in balances))
     do_floats_agree = tolerance == math.inf or abs(sum(balance.float_sums for balance in balances)) <= tolerance
     are_wrong = {
@@ -52,9 +56,9 @@ def wrong_routes(balances: Sequence[Balance]) -> list[str]:
 
 
 def _sample(tensor: torch.Tensor, num_parts: int, length_max: int) -> torch.Tensor:
-    """Return a copy of evenly spaced elements of a tensor's equal parts, a row for each, up to their last ones."""
+    """Split a tensor into `num_parts` rows, and copy at most `length_max` evenly spaced columns, with the last one."""
     parts = tensor.detach().view(num_parts, -1)
-    stride = math.ceil(parts.shape[1] / length_max) | 1  # an even one would meet the same byte of packed numbers
+    stride = math.ceil(parts.shape[1] / length_max) | 1  # odd, to hit all byte positions of wider numbers
     return parts[:, (parts.shape[1] - 1) % stride :: stride].clone(memory_format=torch.contiguous_format)
 
 
@@ -83,7 +87,10 @@ class RouteProof:
 
     @contextmanager
     def gathering(self, whole: torch.Tensor, part: torch.Tensor) -> Iterator[None]:
-        """Sample an all-gather of every member's `part` into `whole`."""
+        """Checksum samples of the all-gather of `part` into `whole` that this block launches.
+
+        The input counts once for each receiver, and the results are subtracted, so the members' checksums cancel.
+        """
         own_label, labels = self._next_labels()
         self._fetch(_sample(part, 1, self._part_length), partial(self._add_gathered, self._size, [own_label]))
         yield
@@ -91,7 +98,10 @@ class RouteProof:
 
     @contextmanager
     def reducing(self, part: torch.Tensor, whole: torch.Tensor) -> Iterator[None]:
-        """Sample a reduce-scatter of every member's `whole` into `part`."""
+        """Checksum samples of the reduce-scatter of `whole` into `part` that this block launches.
+
+        Inputs are added (+1) and results subtracted (-1), so the members' checksums cancel.
+        """
         own_label, labels = self._next_labels()
         add, wide = (self._add_floats, torch.float64) if part.is_floating_point() else (self._add_integers, torch.int64)
         self._fetch(_sample(whole, self._size, self._part_length).to(wide), partial(add, 1, labels, part.dtype))
@@ -100,7 +110,7 @@ class RouteProof:
 
     @contextmanager
     def shifting(self, sends: Messages, receives: Messages) -> Iterator[None]:
-        """Sample a batch of sends and receives."""
+        """Checksum samples of this block's sends (+1) and receives (-1), which must cancel over all members."""
         for receiver, tensor in sends:
             self._sample_message(1, self._rank, receiver, tensor)
         yield
@@ -108,7 +118,10 @@ class RouteProof:
             self._sample_message(-1, sender, self._rank, tensor)
 
     def take_balance(self, wait: Callable[[torch.Event], object]) -> Balance:
-        """Return the balance of all operations since the last call; `wait` waits for an event of the device."""
+        """Return the checksums of all inputs minus those of all results since the last call, and reset them.
+
+        `wait` waits for an event of the device, as samples may still be on their way to the host.
+        """
         while self._in_flight:
             arrived, add = self._in_flight.popleft()
             if arrived is not None:
@@ -133,7 +146,10 @@ class RouteProof:
             self._fetch(_sample(as_bytes, 1, SAMPLE_ELEMENTS), partial(self._add_message, sign, label))
 
     def _fetch(self, sample: torch.Tensor, add: Callable[[np.ndarray], None]) -> None:
-        """Begin to copy a sample to the host, where `add` will get its rows of bytes; add those that have arrived."""
+        """Start to copy a sample to the host, and checksum the queued samples that have arrived.
+
+        The queue has pairs of a copy's event and a call of `add`, which gets the sample's rows as bytes.
+        """
         rows = begin_to_fetch(sample.view(-1).view(torch.uint8)).numpy().reshape(len(sample), -1)
         self._in_flight.append((None if sample.is_cpu else record_event(sample.device), partial(add, rows)))
         while self._in_flight and ((arrived := self._in_flight[0][0]) is None or arrived.query()):
@@ -146,13 +162,19 @@ class RouteProof:
         self._balance.messages += sign * _hash(label, rows)
 
     def _add_integers(self, sign: int, labels: Sequence[object], dtype: torch.dtype, rows: np.ndarray) -> None:
-        """Add integers with random odd weights; narrow ones go to the high bits, where they wrap as their sums do."""
+        """Add (`sign` 1) or subtract (-1) a linear checksum of sampled integers: their sum with random odd weights.
+
+        That of a narrow dtype is shifted to the high bits, so that it overflows just as sums of that dtype do.
+        """
         for label, row in zip(labels, rows.view(np.uint64), strict=True):
             checksum = int((row * (_random_words(label, len(row)) | np.uint64(1))).sum())
             self._balance.sums += sign * (checksum << 64 - 8 * dtype.itemsize)
 
     def _add_floats(self, sign: int, labels: Sequence[object], dtype: torch.dtype, rows: np.ndarray) -> None:
-        """Add floats with random signs, and for inputs a bound of the rounding, which depends on the order of a sum."""
+        """Add (`sign` 1, for inputs) or subtract (-1) a linear checksum of sampled floats: their sum with random signs.
+
+        Inputs also raise the bound on the rounding error, which depends on the order in which NCCL sums.
+        """
         limits = torch.finfo(dtype if dtype.itemsize < torch.float32.itemsize else torch.float32)
         values = rows.view(np.float64)
         with np.errstate(all="ignore"):

@@ -128,7 +128,8 @@ def add(parts: Sequence[np.ndarray], out: np.ndarray, dtype: torch.dtype) -> Non
     All are flat uint8 arrays that hold values of `dtype`; `out` may be the first part.
     """
     kind = _NUMPY_DTYPES.get(dtype)
-    size = len(out) if len(parts) == 2 and kind is not None else BLOCK_BYTES  # of two parts, blocks would bring nothing
+    # Blocks keep a partial sum in the cache, which two parts don't need.
+    size = len(out) if len(parts) == 2 and kind is not None else BLOCK_BYTES
     for start in range(0, len(out), size or 1):
         stop = start + size
         pieces = [part[start:stop] for part in parts]

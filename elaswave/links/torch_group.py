@@ -142,8 +142,9 @@ def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.de
             for name in GROUP_SETTINGS.keys() - given:
                 del os.environ[name]
             os.environ.update(given)
-        # torch has excluded the fastest one; it changes sums of floats, but not ours. `ProcessGroupNCCL2` does so as
-        # it connects, as another group may do right now, and all members must have the same setting.
+        # torch has excluded NCCL's fastest algorithm, which changes only sums of floats. Allow it again, but not for
+        # `ProcessGroupNCCL2`: it excludes it while it connects, which another group may be doing right now.
+        # All members must have the same setting.
         if ALGORITHM_VARIABLE not in os.environ and not _is_nccl2():
             os.unsetenv(ALGORITHM_VARIABLE)
     return backend
@@ -201,7 +202,7 @@ class TorchGroup(NoMemoryAccess):
         )  # others may wait for this member's timeout
         self._store = dist.HashStore()
         self._known_keys = set[str]()
-        self._awaits_entries = self.device == CPU or self.rank == 0
+        self._awaits_entries = self.device == CPU or self.rank == 0  # this member will publish rendezvous keys
         self._store.set_timeout(timedelta(seconds=FORM_TIMEOUT_S))
         timeout = timedelta(seconds=self._timeout_s)
         by_nccl = kind is Collectives.NCCL
@@ -370,6 +371,7 @@ class TorchGroup(NoMemoryAccess):
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+        """Yield a function that reduce-scatters the next of these `blocks` of `x`; see `Group.reducing`."""
         remaining = iter(blocks)
         yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
@@ -400,16 +402,19 @@ class TorchGroup(NoMemoryAccess):
         """Wait for all that the present stream has to do; raises RuntimeError if the group was aborted meanwhile."""
         if self.device != CPU:
             self._wait_until(record_event(self.device).query)
-            _ = self._live_backend
+            _ = self._live_backend  # raises if the group was aborted
 
     def confirm(self) -> None:
         """Wait for the newest operation, however late others begin it; raises RuntimeError as `finish` does."""
         if (finished := self._guard.last_finished) is not None:
             self.mesh.await_device(finished)
-        _ = self._live_backend
+        _ = self._live_backend  # raises if the group was aborted
 
     def _run(self, launch: Launch, sampling: Sampling) -> None:
-        """Launch an operation, and order the present stream behind it; for gloo, block until it is complete."""
+        """Launch an operation, and order the present stream behind it; for gloo, block until it is complete.
+
+        `sampling` is a context that checksums the operation's inputs and results, while NCCL is not trusted yet.
+        """
         if sampling is not None:
             with sampling:
                 self._run(launch, None)
@@ -469,7 +474,10 @@ class TorchGroup(NoMemoryAccess):
             link.shut_down()
 
     def end(self) -> None:
-        """Abort the process group in a thread of its own, as one may finish only together with others on the device."""
+        """Abort the process group without waiting; later calls do nothing.
+
+        Each abort gets its own thread, as it may finish only once the device's other groups are aborted, too.
+        """
         if not self._end_lock.acquire(blocking=False):
             return
         self.ended.set()
@@ -498,7 +506,7 @@ class TorchGroup(NoMemoryAccess):
         backend = self._backend
         self._backend = None
         if backend is not None:
-            if not self._await_launch():  # it stands behind kernels that never end
+            if not self._await_launch():  # the launch is blocked behind kernels that never end
                 self._guard.backstop.revoke()
                 self._await_launch()
             with suppress(RuntimeError):  # it has failed already

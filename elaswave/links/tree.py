@@ -61,6 +61,7 @@ class Branches(NamedTuple):
         return [neighbour for neighbour in self.behind if neighbour != self.parent]
 
     def towards(self, worker_id: str) -> str | None:
+        """Return the neighbour through which a worker is reached; None for this worker, or one outside the tree."""
         return next((neighbour for neighbour, workers in self.behind.items() if worker_id in workers), None)
 
 

@@ -43,7 +43,7 @@ class TreeGather:
         """
         awaited = {neighbour for neighbour, workers in branches.behind.items() if self._awaits(neighbour, workers)}
         for neighbour in branches.neighbours:
-            if awaited <= {neighbour}:
+            if awaited <= {neighbour}:  # all other neighbours have delivered
                 self._send(neighbour)
         return not awaited
 
