@@ -74,7 +74,7 @@ class BackgroundWrites:
         """Do the queued writes one by one, for ever, in the writer thread. No error of a write ends the loop."""
         while True:
             try:
-                self._take_next()()
+                self._take_next()()  # waits for a write, and calls it
             except OSError:
                 pass  # a full disk must not end the training
             except Exception as error:

@@ -90,7 +90,7 @@ def _stop_trimming() -> bool:
     environment = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
     if _MALLOPT is None or any(name in environment for name in ("trim_threshold", "mmap_threshold")):
         return False
-    _MALLOPT(M_TRIM_THRESHOLD, -1)
+    _MALLOPT(M_TRIM_THRESHOLD, -1)  # never trim
     _MALLOPT(M_MMAP_THRESHOLD, MMAP_BYTES)
     return True
 
@@ -106,6 +106,7 @@ def reserve_heap(num_bytes: int) -> None:
         return
     libc = ctypes.CDLL(None)
     libc.malloc.restype = ctypes.c_void_p
+    # Allocating and freeing leaves the address range in the heap, now marked for huge pages.
     pieces = [libc.malloc(ctypes.c_size_t(piece_bytes)) for _ in range(num_bytes // piece_bytes)]
     for address in filter(None, pieces):
         offset = address % mmap.PAGESIZE
@@ -363,7 +364,7 @@ def explain_error(error: BaseException, device: torch.device, remedy: str) -> No
             "elaswave: exact numerics ask flash-attn for its deterministic backward pass; set "
             f"FLASH_ATTENTION_DETERMINISTIC=0, or use {FAST_NUMERICS_REMEDY}"
         )
-    elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # a setting of ours
+    elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # elaswave has set it
         instead = "import elaswave before the first product" if "CuBLAS" in str(error) else "replace it"
         error.add_note(
             f"elaswave: this operation is not deterministic on {device}; {instead}, or use {FAST_NUMERICS_REMEDY}"
@@ -440,14 +441,15 @@ class _RegisteredMapping(mmap.mmap):
     def __init__(self, *_: object, **__: object) -> None:
         """Pin the new mapping by registering it with CUDA. If that fails, warn once and leave the rest unpinned."""
         self._registered = list[int]()
-        with contextlib.suppress(OSError, AttributeError):  # before there are pages
+        with contextlib.suppress(OSError, AttributeError):  # this must come before the pages are touched
             self.madvise(mmap.MADV_HUGEPAGE)
         memory = torch.frombuffer(self, dtype=torch.uint8)
         for piece in memory.split_with_sizes(self._piece_sizes(memory)):
             touch_pages(piece)  # otherwise the driver allocates them, and takes ten times as long
-            if int(_driver().cudaHostRegister(piece.data_ptr(), len(piece), 0)):
+            if int(_driver().cudaHostRegister(piece.data_ptr(), len(piece), 0)):  # an error code
                 with contextlib.suppress(RuntimeError):
-                    torch.zeros(1, device="cuda")  # the next kernel raises CUDA's last error, whoever has caused it
+                    # Consume CUDA's pending error, or the script's next kernel would raise it.
+                    torch.zeros(1, device="cuda")
                 _warn_of_unpinned_memory()
                 return
             self._registered.append(piece.data_ptr())
@@ -478,7 +480,7 @@ def _sizes_in_pieces(memory: torch.Tensor) -> list[int]:
 def copy_in_pieces(target: torch.Tensor, source: torch.Tensor, *, non_blocking: bool = False) -> torch.Tensor:
     """Copy between tensors of one shape, of which one may be contiguous memory from `mapping_for`; return `target`.
 
-    CUDA refuses a copy that spans two registrations.
+    Such host memory is pinned in pieces of `PINNED_PIECE_BYTES`, and CUDA refuses a copy that spans two of them.
     """
     on_host = target if target.is_cpu else source
     if target.is_cpu == source.is_cpu or on_host.data_ptr() % PINNED_PIECE_BYTES + on_host.nbytes <= PINNED_PIECE_BYTES:

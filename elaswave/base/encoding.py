@@ -28,7 +28,7 @@ def is_plain_utf8(path: Path) -> bool:
     decoder = codecs.getincrementaldecoder("utf-8")()
     with path.open("rb") as opened:
         piece = opened.read(_PIECE_BYTES)
-        if detect(piece) != (0, "utf-8"):
+        if detect(piece) != (0, "utf-8"):  # no byte order mark, and not UTF-16
             return False
         try:
             while piece:
@@ -70,6 +70,7 @@ def detect(data: bytes) -> tuple[int, str]:
     for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             return len(mark), encoding
+    # In UTF-16, mostly Latin text has a zero in every other byte. `& ~1` makes the length even.
     start = data[: min(_UTF16_PROBE_BYTES, len(data) & ~1)]
     for zeros, letters, encoding in ((start[1::2], start[::2], "utf-16-le"), (start[::2], start[1::2], "utf-16-be")):
         if 2 * zeros.count(0) > len(zeros) and 0 not in letters:

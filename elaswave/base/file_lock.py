@@ -73,7 +73,7 @@ class Lease:
     def _watch_holder(self) -> None:
         """Check that the holder still renews its file, and move on to the next number once that file is stale."""
         try:
-            content = self._path.read_bytes()  # clocks of hosts differ, and network storage caches times
+            content = self._path.read_bytes()  # not its mtime: clocks differ, and network storage caches times
         except FileNotFoundError:
             return
         stale_mark = Path(f"{self._path}.stale")

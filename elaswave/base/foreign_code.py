@@ -80,7 +80,7 @@ def _words_of(node: object) -> Iterator[str]:
     `ast.dump` and `ast.unparse` won't do: they differ between releases of Python, above all for f-strings.
     """
     match node:
-        case ast.Expr(value=ast.Constant(value=str())) | ast.Constant(value=""):
+        case ast.Expr(value=ast.Constant(value=str())) | ast.Constant(value=""):  # docstrings and empty strings
             pass
         case ast.AST():
             yield type(node).__name__

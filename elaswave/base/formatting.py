@@ -17,7 +17,7 @@ def duration(seconds: float | None) -> str:
     """Format a time with its unit, such as `12.5 ms`, `3.20 s` or `4.0 min`. None gives `-`."""
     if seconds is None:
         return "-"
-    if abs(seconds) < 0.9995:
+    if abs(seconds) < 0.9995:  # more would be rounded to 1,000 ms
         return f"{milliseconds(seconds)} ms"
     if abs(seconds) < 120:
         return f"{seconds:.2f} s"

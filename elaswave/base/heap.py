@@ -19,6 +19,7 @@ def live_instances(*kinds: type, generation: int | None = None) -> list[Any]:
     """
     wanted = {*map(_identity, with_subclasses(kinds))}
     objects = list[Any]()
+    # Three lazy iterators, all in C: the first fills `objects`, the second yields the matches, the third clears it.
     listing = filter(None, map(objects.extend, map(gc.get_objects, [generation])))  # noqa: TID251
     selecting = compress(objects, map(wanted.__contains__, map(_identity, map(type, objects))))
     clearing = iter(objects.clear, None)

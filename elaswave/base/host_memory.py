@@ -72,10 +72,12 @@ class MemoryGauge:
         for folder in self._cgroups:
             texts = (limits.kernel_text(folder / name) or "" for name in LIMIT_FILES)
             limit_bytes = min((int(text) for text in texts if text.isdigit()), default=total_bytes)
+            # The outermost group is read in any case: its `memory.stat` has the limit of parents that a container
+            # hides.
             if limit_bytes >= total_bytes and folder != self._cgroups[-1]:
                 continue
             stat = _numbers_in(folder / "memory.stat")
-            limit_bytes = min(limit_bytes, stat.get("hierarchical_memory_limit", limit_bytes))  # of hidden parents
+            limit_bytes = min(limit_bytes, stat.get("hierarchical_memory_limit", limit_bytes))
             if limit_bytes < total_bytes:
                 names = (*UNRECLAIMABLE, *UNRECLAIMABLE_OF_KERNEL)
                 used_bytes = sum(stat.get(f"total_{name}", stat.get(name, 0)) for name in names)

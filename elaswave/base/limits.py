@@ -18,7 +18,7 @@ def physical_memory() -> int:
 
 def swap_space() -> int:
     """Return the bytes of swap that this process may use: the machine's total, capped by its control groups."""
-    areas = (kernel_text(SWAPS) or "").splitlines()[1:]
+    areas = (kernel_text(SWAPS) or "").splitlines()[1:]  # rows end with: size in KiB, used, priority
     return min([sum(1024 * int(area.split()[-3]) for area in areas), *_cgroup_numbers("memory.swap.max")])
 
 
@@ -35,7 +35,7 @@ def cpu_quota() -> float | None:
     quotas = []
     for folder in cgroup_folders():
         words = (kernel_text(folder / "cpu.max") or "").split()
-        words = words or [kernel_text(folder / f"cpu.cfs_{name}_us") or "" for name in ("quota", "period")]
+        words = words or [kernel_text(folder / f"cpu.cfs_{name}_us") or "" for name in ("quota", "period")]  # cgroup v1
         if len(words) == 2 and all(word.isdigit() for word in words) and int(words[1]):
             quotas.append(int(words[0]) / int(words[1]))
     return min(quotas, default=None)

@@ -47,10 +47,11 @@ class Notices:
         self._topics = set[Hashable]()
 
     def is_due(self, topic: Hashable) -> bool:
+        """Return whether a warning on this topic would still be shown."""
         return topic not in self._topics and len(self._topics) < self._limit
 
     def claim(self, topic: Hashable) -> bool:
-        """Return whether a topic is due, and count it as told; this is for a caller that tells in its own way."""
+        """Return whether a warning on this topic is still due, and count it as shown; the caller then shows it."""
         if is_due := self.is_due(topic):
             self._topics.add(topic)
         return is_due

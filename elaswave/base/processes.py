@@ -23,7 +23,7 @@ def _stat(pid: int) -> list[str] | None:
         text = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return None
-    return text.rpartition(")")[2].split()
+    return text.rpartition(")")[2].split()  # the second field is the name in parentheses, which may have spaces
 
 
 def is_stopped(pid: int) -> bool:
@@ -102,7 +102,7 @@ def describe_exit(exit_code: int, *, is_out_of_memory: bool = False) -> str:
 
 def parent_pid(pid: int) -> int:
     fields = _stat(pid)
-    return 0 if fields is None else int(fields[1])
+    return 0 if fields is None else int(fields[1])  # field 4 in proc_pid_stat(5)
 
 
 def started_ticks(pid: int) -> int:
@@ -111,21 +111,21 @@ def started_ticks(pid: int) -> int:
     PID and start time together identify a process.
     """
     fields = _stat(pid)
-    return 0 if fields is None else int(fields[19])
+    return 0 if fields is None else int(fields[19])  # field 22 in proc_pid_stat(5)
 
 
 def exists(pid: int, ticks: int) -> bool:
     """Return whether there is a process with this pid and start time, even a zombie that only awaits its parent."""
     fields = _stat(pid)
-    return fields is not None and int(fields[19]) == ticks
+    return fields is not None and int(fields[19]) == ticks  # the start time, field 22 in proc_pid_stat(5)
 
 
 def is_alive(pid: int, ticks: int) -> bool:
     """Return whether the process with this pid and start time has not ended. A zombie has ended."""
     fields = _stat(pid)
-    if fields is None or int(fields[19]) != ticks:
+    if fields is None or int(fields[19]) != ticks:  # the start time, field 22 in proc_pid_stat(5)
         return False
-    return fields[0] not in "ZX" or int(fields[_THREADS_FIELD]) > 1  # the state is that of the main thread
+    return fields[0] not in "ZX" or int(fields[_THREADS_FIELD]) > 1  # other threads may outlive the main one
 
 
 def pid_namespace() -> str:
@@ -188,7 +188,7 @@ def _listening_inodes(port: int) -> Iterator[str]:
     for table in _TCP_TABLES:
         with contextlib.suppress(OSError):
             for line in table.read_text().splitlines()[1:]:
-                fields = line.split()
+                fields = line.split()  # 1: local address and port, 3: state, 9: inode
                 if fields[3] == _STATE_LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
                     yield fields[9]
 

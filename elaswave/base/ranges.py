@@ -13,7 +13,7 @@ CHUNK = 256
 
 def count(ranges: Sequence[Range]) -> int:
     """Return how many integers the ranges contain."""
-    return -sum(starmap(sub, ranges))
+    return -sum(starmap(sub, ranges))  # the sum of stop - start
 
 
 def join(ranges: Iterable[Range]) -> Ranges:

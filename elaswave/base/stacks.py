@@ -52,9 +52,9 @@ def print_at_crash() -> None:
 
 
 def mark_crash_in(word: str, mark: Path) -> None:
-    """Have a fatal signal print its native stack, and create the file `mark` if that passes through a library.
+    """Make a fatal signal print the native stack, and create the file `mark` if the crash is in a certain library.
 
-    That library has `word` in the name of its file or of a function, in either case.
+    It is if a file or function on the stack has `word` in its name, in upper or lower case.
     """
     if (compiled := library.load(library.CRASHES)) is not None:
         compiled.elaswave_crashes_watch(word.encode(), bytes(mark.absolute().parent), bytes(mark.absolute()))

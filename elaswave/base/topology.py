@@ -122,6 +122,7 @@ def covered_by_snapshots(leaving: Sequence[str], holders_by_shard: Iterable[Coll
     the order of `leaving`.
     """
     shards_by_worker: dict[str, list[set[str]]] = {}
+    # All holders of a shard share one set, so each removal shows for the others.
     for remaining in map(set, holders_by_shard):
         for worker in remaining:
             shards_by_worker.setdefault(worker, []).append(remaining)

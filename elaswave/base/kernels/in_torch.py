@@ -27,7 +27,10 @@ def resolution(exponent: int) -> float:
 
 
 def magic(exponent: int) -> float:
-    """Return the constant that, added to a float64, rounds it to whole units and moves them into the lowest bits."""
+    """Return the constant that, added to a float64, rounds it to whole units and moves them into the lowest bits.
+
+    The sum lies between 2**52 and 2**53 units, for values of either sign, and there a float64's last bit is one unit.
+    """
     return 1.5 * 2.0**52 * resolution(exponent)
 
 
@@ -78,6 +81,7 @@ def _add_stacks(
     """Do the work of `add_stacks` with plain torch operations, for devices without Triton's kernels."""
     largest = list[torch.Tensor]()
     for stack, old, target, exponent in zip(stacks, before, sums, exponents, strict=True):
+        # The first row is added to the earlier sum, and each further one to the result so far.
         magnitudes = [
             _write_fixed(values.float() * weight, target if line else old, target, exponent)
             for line, (values, weight) in enumerate(zip(stack, weights, strict=True))
@@ -129,7 +133,7 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
         shift, unit = struct.unpack("2d", struct.pack("2q", shift_bits, unit_bits))
         pairs = zip(sources[::2], sources[1::2], strict=True)
         parts = [_tensor_at(address, width, size) for address, width in pairs if address]
-        if shift:
+        if shift:  # fixed-point sums
             total = torch.zeros(size, dtype=torch.int64)
             for part in parts:
                 total += part if part.dtype is torch.int64 else _fixed(part, shift)
@@ -138,7 +142,7 @@ def mean(pieces: Sequence[Sequence[int]], weight: float) -> None:
             result = torch.zeros(size, dtype=torch.float32)
             for part in parts:
                 result += part * (1 / divisor)
-        _tensor_at(target, 4, size).copy_(result)
+        _tensor_at(target, 4, size).copy_(result)  # 4 bytes: float32
 
 
 def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
@@ -210,6 +214,7 @@ def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: to
     The first element is at position `start`. A word's weight is the entry of `table` for its place within its block,
     times the entry of `blocks` for that block.
     """
+    # Pad with zeros on both sides: to whole blocks, or only to whole words if all values are in one block.
     low = start % len(table)
     size = values.numel()
     whole = 8  # elements that fill words, whatever their dtype

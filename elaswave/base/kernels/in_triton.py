@@ -68,6 +68,8 @@ def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZ
     """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     number = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64)
+    # A row: 0 width, 1 values' address, 2 bits of `magic`, 3 and 4 earlier sums' address and size,
+    # 5 output's address, 6 and 7 strides of values and output, 8 the line to which the earlier sums are added.
     row = rows + 9 * owner
     width = tl.load(row)
     per_line = (width + SIZE - 1) // SIZE  # programs; a line is a row of the tensor
@@ -114,6 +116,8 @@ def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.cons
     """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    # A row: 0 width, 1 values' address, 2 bits of `magic`, 3 and 4 earlier sums' address and size,
+    # 5 output's address, 6 stride of the values, 7 number of lines.
     row = rows + 8 * owner
     inside = at < tl.load(row)
     values = tl.load(row + 1).to(tl.pointer_type(KIND)) + at
@@ -123,7 +127,7 @@ def _add_stacks(rows, owners, largest, weights, KIND: tl.constexpr, SUM: tl.cons
     stride = tl.load(row + 6)
     num_lines = tl.load(row + 7)  # as a constant, it would make each new number of workers wait for the compiler
     magnitude = tl.zeros((SIZE,), tl.int32)
-    line = num_lines * 0
+    line = num_lines * 0  # a zero of the same type
     while line < num_lines:
         value = tl.load(values + line * stride, mask=inside, other=0.0).to(tl.float32) * tl.load(weights + line)
         fixed += (value.to(tl.float64) + bits.to(tl.float64, bitcast=True)).to(tl.int64, bitcast=True) - bits
@@ -157,6 +161,7 @@ def add_stacks(
 def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
     """Convert up to `SIZE` fixed-point sums of one tensor to float32; the kernel of `to_float`, which builds `rows`."""
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    # A row: 0 size, 1 sums' address, 2 output's address, 3 bits of the resolution.
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     inside = at < tl.load(row)
     value = tl.load(tl.load(row + 1).to(tl.pointer_type(SUM)) + at, mask=inside, other=0).to(tl.float64)
@@ -191,6 +196,7 @@ def _weigh(
     bfloat16 a float32.
     """
     owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    # A row: 0 size, 1 values' address, 2 position of the first value, 3 address of the blocks' weights.
     row = rows + 4 * owner
     start = tl.load(row + 2)
     first = start // SIZE * SIZE + tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE
@@ -228,7 +234,7 @@ def weigh(values: Tensors, weighing: Weighing) -> torch.Tensor:
     totals = torch.zeros(len(values), dtype=torch.int64, device=weighing.table.device)
     rows, counts = _prepare(weighing)
     rows = rows.copy()
-    rows[:, 1] += np.fromiter(map(torch.Tensor.data_ptr, values), np.int64, len(rows))
+    rows[:, 1] += np.fromiter(map(torch.Tensor.data_ptr, values), np.int64, len(rows))  # offsets become addresses
     width = weighing.dtype.itemsize
     # a bfloat16 has the upper bits of the same number in float32
     sizes = {"WIDENING": 16, "PER_WORD": 2} if weighing.is_widened else {"WIDENING": 0, "PER_WORD": 8 // width}
@@ -242,13 +248,14 @@ def _square_lanes(rows, owners, out, LANES: tl.constexpr, SIZE: tl.constexpr):
 
     This is the kernel of `square_lanes`, which builds the table `rows`. `owners` tells each program its matrix.
     """
+    # A row: 0 height of the matrix, 1 its width, 2 its address, 3 its first row in `out`.
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)  # among the matrix's lanes
     inside = at < tl.load(row) * LANES
     width = tl.load(row + 1)
     first = tl.load(row + 2).to(tl.pointer_type(tl.float32)) + at // LANES * width + at % LANES
     total = tl.zeros((SIZE,), tl.float64)
-    column = width * 0
+    column = width * 0  # a zero of the same type
     while column < width:
         value = tl.load(first + column, mask=inside & (column + at % LANES < width), other=0.0).to(tl.float64)
         total += value * value

@@ -161,7 +161,7 @@ def simulate(
     rows = [array("q", member), array("q", chain.from_iterable(times)), array("B", is_first)]
     rows += [array("q", forward), array("q", backward), *(None if cap is None else array("q", cap) for cap in caps)]
     addresses = [None if row is None else row.buffer_info()[0] for row in rows]
-    began = array("q", bytes(24 * len(member)))
+    began = array("q", bytes(24 * len(member)))  # up to three operations for each leg, of 8 bytes each
     num_began = ctypes.c_int64()
     outputs = began.buffer_info()[0], ctypes.byref(num_began)
     end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *outputs)

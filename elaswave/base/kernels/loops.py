@@ -175,7 +175,7 @@ class WeighAll:
 
     def __init__(self, pieces_by_tensor: Sequence[np.ndarray]) -> None:
         self._pieces_by_tensor = pieces_by_tensor
-        self._placed = lru_cache(maxsize=1)(partial(_placed, pieces_by_tensor))  # weights stay where they are
+        self._placed = lru_cache(maxsize=1)(partial(_placed, pieces_by_tensor))  # the tensors' addresses rarely change
 
     def __call__(self, tensors: Sequence[torch.Tensor], weights: torch.Tensor) -> int:
         """Return the digest sum of all tensors together; `weights` has a factor for each word, as in `weigh`."""
