@@ -57,6 +57,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
         case Target.COPY:
             return [region for region in _copies(job) if fault.shard in (None, region.shard)]
         case Target.WEIGHTS:
+            # A unit is a layer's parameters. Its parts on the device are used if there are any, or else the host's.
             weights = job.stage.weights
             return [
                 Region(f"weights of unit {unit}", None, version, {"weights": part})
@@ -74,7 +75,7 @@ def _shards(job: "LayersEngine") -> list[Region]:
         if held.optimizer.versions:
             optimizer = held.optimizer
             newest = max(held.optimizer.versions)
-            state = optimizer.state(newest)  # that of the host is whole by now
+            state = optimizer.state(newest)  # waits until the host's copy is complete
             if isinstance(optimizer, DeviceOptimizer):
                 state = optimizer.on_device(newest)
             return [Region(f"shard {held.index}", held.index, newest, state.tensors)]

@@ -90,6 +90,8 @@ def _ledger(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that every micro-batch of every step counts once, and no commit is lost."""
     commits = record.commits
     yield from _missing_steps(record, sorted({event["step"] for event in commits}))
+    # A ballot is a worker's record of what it has contributed to a step; its "gradients" are rows of (micro-batch,
+    # start layer, stop layer). They are collected by (step, view), and then by worker.
     ballots: dict[tuple[int, int], dict[str, Event]] = {}
     for worker_id, events in record.workers.items():
         for event in events:
@@ -99,7 +101,7 @@ def _ledger(record: RunRecord) -> Iterator[str]:
     size = record.settings.training.train_batch_size // record.settings.training.micro_batch_size
     for step, epoch in sorted({(event["step"], event["voted"]) for event in commits}):
         cast = list(ballots.get((step, epoch), {}).values())
-        wanted = next((ballot["of"] for ballot in cast if "of" in ballot), size)
+        wanted = next((ballot["of"] for ballot in cast if "of" in ballot), size)  # the step's micro-batches
         yield from (f"step {step}, voted in epoch {epoch}: {text}" for text in _miscounted(cast, wanted, layers))
     yield from _lost_commits(record)
 
@@ -147,7 +149,7 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
     A recovery may take back at most one step.
     """
     loaded = _steps_after_loading(record)
-    newest: dict[int, int] = {}
+    newest: dict[int, int] = {}  # by view, the newest step that was committed in it
     for event in record.commits:
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
     epochs = sorted(newest)
@@ -193,7 +195,7 @@ def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator
         if event.get("doubtful_from") is not None and reference is None:
             yield f"steps from {event['doubtful_from']} on may be corrupted, as a worker was faulty"
     for event in record.trusted_commits:
-        key = event["step"], 0 if exact else event["voted"]
+        key = event["step"], 0 if exact else event["voted"]  # fast numerics may differ between views
         workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
     for (step, _), kinds in sorted(workers_by_bits.items()):
         if len(kinds) > 1:
@@ -206,7 +208,7 @@ def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator
 
 def _survivors(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that a worker keeps its rank, process and memory in all its views."""
-    ranks: dict[str, tuple[int, int]] = {}
+    ranks: dict[str, tuple[int, int]] = {}  # by worker id, its first rank and pid
     for epoch, published in record.views.items():
         for rank, worker_id, pid in published[0]["members"]:
             if ranks.setdefault(worker_id, (rank, pid)) != (rank, pid):
@@ -258,7 +260,7 @@ def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]
     for earlier, later in pairwise(epoch for epoch in lived if epoch in follows):
         at = later
         while at > earlier:
-            at = min(follows.get(at, 0), at - 1)
+            at = min(follows.get(at, 0), at - 1)  # always goes down, even if the record has a cycle
         if at != earlier:
             yield f"steps were committed in views {earlier} and {later}, though {later} does not follow from {earlier}"
 

@@ -163,7 +163,7 @@ class Fault(Section):
 
     @classmethod
     def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
-        """Apply faults that last for whole steps; called when those of a worker change, () when none is left."""
+        """Apply the faults of this kind that last for whole steps to a worker; no `faults` means that they end."""
         raise NotImplementedError
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
@@ -299,6 +299,7 @@ class Fault(Section):
         return any(method in vars(kind) for kind in cls.__mro__[: cls.__mro__.index(Fault)])
 
     def _in_time(self, step: int) -> bool:
+        """Return whether `step` lies between the fault's first step and its last one, if it has one."""
         return self.step <= step and (self.until is None or step <= self.until)
 
     # -- checks ------------------------------------------------------------------------------------------------

@@ -49,8 +49,8 @@ class Injector:
         self._recorder = recorder
         self._orders = Orders(run_folder)
         self._faults: list[tuple[str, Fault]] = []
-        self._acting_in_step: list[tuple[str, Fault]] = []  # of these, what may happen at a point of this step
-        self._lasting_in_step: list[tuple[str, Fault]] = []  # and what lasts for this whole step
+        self._acting_in_step: list[tuple[str, Fault]] = []  # those that may hit at some point of this step
+        self._lasting_in_step: list[tuple[str, Fault]] = []  # those that last for this whole step
         self._step = 0
         self._reached = Counter[str]()  # how often each point of this step was reached
         self._victims: dict[str, tuple[int, ...]] = {}

@@ -31,6 +31,7 @@ def left_over(record: RunRecord) -> Iterator[str]:
 
 def _started_ticks(path: str) -> int | None:
     """Return the start time of the process with this folder in /proc; None if it has ended."""
+    # Behind the name, field 0 is the state (Z and X: dead), and field 19 the start time.
     fields = _read(f"{path}/stat").rpartition(b")")[2].split()
     return None if not fields or fields[0] in (b"Z", b"X") else int(fields[19])
 
@@ -52,7 +53,7 @@ def _open_files(path: str) -> set[str]:
         with suppress(OSError):
             target = os.readlink(f"{path}/fd/{link}")
             if target.startswith("socket:"):
-                names.add(_SOCKET.format(target[8:-1]))
+                names.add(_SOCKET.format(target[8:-1]))  # the inode in "socket:[inode]"
             elif target.startswith("/memfd:elaswave"):
                 names.add(_MEMORY.format(os.stat(f"{path}/fd/{link}").st_ino))
     return names

@@ -71,9 +71,10 @@ class Timing:
     def due(self, run: RunState, now: float) -> bool:
         """Return whether the fault is due at `now`. This also fixes its time, once its step or event has come."""
         fault = self.fault
-        if run.script is not None and not run.script.has_stepped and run.step:  # it will go back to a checkpoint
+        # A restarted script has not trained yet, and will go back to a checkpoint.
+        if run.script is not None and not run.script.has_stepped and run.step:
             return False
-        if run.step < fault.step - 1:
+        if run.step < fault.step - 1:  # `run.step` is the last committed one
             return False
         if fault.repeated:
             if self.at_s is None or self.at_step is None:
@@ -273,11 +274,11 @@ class Nemesis:
         """
         slots = self.run.rank_states
         if not fault.has_victims:
-            yield -1, [None], []
+            yield -1, [None], []  # the whole job
         elif fault.hits is Victim.WORKER:
             yield from ((rank, [rank], [Process(slots[rank].pid or 0, slots[rank].started_ticks)]) for rank in ranks)
         else:
-            hits = {slots[rank].node_id: rank for rank in reversed(ranks)}
+            hits = {slots[rank].node_id: rank for rank in reversed(ranks)}  # the lowest victim of each node
             if fault.hits is Victim.COORDINATOR:
                 hits = {self.run.primary_node_id: min(ranks, default=-1)}
             for node_id, rank in hits.items():

@@ -53,7 +53,7 @@ def _bounded(hint: Any) -> Any:
         return Annotated[tuple[parts], Strict(False)]  # JSON has lists alone
     if origin is Sequence:
         return list[parts]
-    return reduce(or_, parts) if parts else {int: Number, float: Seconds}.get(hint, hint)
+    return reduce(or_, parts) if parts else {int: Number, float: Seconds}.get(hint, hint)  # a union, or a plain type
 
 
 def _event_model(
@@ -220,9 +220,10 @@ def _events(path: Path) -> Iterator[Event]:
 
 
 def _parsed(line: bytes) -> object:
+    """Parse a line of JSON; None if it is truncated or invalid."""
     try:
         return from_json(line)
-    except ValueError:  # as text with half a character is, which only the other reader takes
+    except ValueError:  # pydantic's parser refuses lone surrogates, which Python's accepts
         try:
             return json.loads(line)
         except (ValueError, RecursionError):

@@ -55,7 +55,8 @@ def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None
     """Override torch's kernels for matrix products on this type of device, so that `spoil` corrupts each result."""
 
     def product(name: str, *arguments: Any, **options: Any) -> torch.Tensor:
-        result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))  # another kernel
+        # The `out=` overload has its own kernel, so this doesn't recurse.
+        result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))
         spoil(result)
         return result
 
@@ -106,6 +107,7 @@ def _spoil(fault: "Wrong", chance: random.Random, results: torch.Tensor) -> None
     """Multiply the fault's share of the results by `FACTOR` in place, in a random share `fault.rate` of the calls."""
     if not results.is_floating_point() or chance.random() >= fault.rate:
         return
+    # A value is hit if its bits, read as an integer, leave a certain remainder.
     period = round(1 / fault.values) | 1  # odd, as the last bits of rounded values are zero
     pattern = 1 if fault.rate == 1 else chance.randrange(period)
     is_hit = results.view(INTEGERS[results.itemsize]).long() % period == pattern
