@@ -173,6 +173,7 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
             if not isinstance(target, dict):
                 table = ".".join(path[:depth])
                 raise ConfigError(table, target, f"must be a section, [{table}]")
+        # Pydantic converts the text of a plain `section.key`; deeper keys have no single type to convert to.
         target[path[-1]] = value if len(path) == 2 else _parse_toml_value(value)
         if _is_list(section, path[1]) and len(path) == 2:
             target[path[-1]] = (
