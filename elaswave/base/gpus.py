@@ -69,16 +69,16 @@ def start_driver(visible: str | None) -> list[str]:
     `visible` counts only if the driver has not started before.
     """
     driver = ctypes.CDLL(DRIVER)
-    _tell_driver(visible)
+    _set_visible_for_driver(visible)
     error = driver.cuInit(0)
-    _tell_driver(os.environ.get(VISIBLE))
+    _set_visible_for_driver(os.environ.get(VISIBLE))
     count = ctypes.c_int()
     if error or driver.cuDeviceGetCount(ctypes.byref(count)):
         return []
     return [_uuid(driver, index) for index in range(count.value)]
 
 
-def _tell_driver(visible: str | None) -> None:
+def _set_visible_for_driver(visible: str | None) -> None:
     """Set or unset `CUDA_VISIBLE_DEVICES` in the C environment, which the driver reads.
 
     `os.environ` stays as it is, as libraries expect indices there.

@@ -199,8 +199,8 @@ class Checkpoints(CheckpointWriter):
         config = self._config
         self._keeps_older = is_on and config.num_older > 0 and self.are_on
         if self._keeps_older:
-            stays = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
-            self.format = self.format._replace(prune=partial(folders.prune, stays=stays))
+            is_kept = partial(folders.is_milestone, every_steps=config.every_steps, count=config.num_older)
+            self.format = self.format._replace(prune=partial(folders.prune, stays=is_kept))
 
     def drop_older(self) -> None:
         """Delete the older checkpoints that `keep_older` has spared, as the training is over.
@@ -275,9 +275,9 @@ class Checkpoints(CheckpointWriter):
         It may say `auto` in place of the path: of several trainings in a script, each finds its own checkpoint only
         with `auto`.
         """
-        finds_it = self._training or (self._config.resume == folders.AUTO and self._config.folder)
-        finds_it = finds_it and not self.keeps_only_last
-        value = folders.AUTO if finds_it else short_path(checkpoint)
+        uses_auto = self._training or (self._config.resume == folders.AUTO and self._config.folder)
+        uses_auto = uses_auto and not self.keeps_only_last
+        value = folders.AUTO if uses_auto else short_path(checkpoint)
         return str(Command.of_this_job().resuming(value, self._config.resume))
 
 

@@ -42,11 +42,11 @@ def decide(outlook: Outlook) -> tuple[Choice, str]:
 
     On a tie, the less disruptive choice wins.
     """
-    done = finish_times_s(outlook)
-    best, second, *_ = sorted(done, key=lambda choice: done[choice])
-    if math.isinf(done[best]):
+    times_s = finish_times_s(outlook)
+    best, second, *_ = sorted(times_s, key=lambda choice: times_s[choice])
+    if math.isinf(times_s[best]):
         raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
-    saved_s = done[second] - done[best]
+    saved_s = times_s[second] - times_s[best]
     if math.isinf(saved_s):
         return best, "the only way to finish"
     comparison = f"{time_left(saved_s)} faster than" if saved_s >= 1 else "as fast as"
@@ -71,13 +71,13 @@ def _time_after_shrinking(outlook: Outlook) -> float:
 
     The spare would be admitted at the first step boundary after its arrival.
     """
-    alone = outlook.shrink_s + _steps_s(outlook.steps_left, outlook.step_shrunk_s)
-    if math.isinf(alone) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
-        return alone
+    without_spare_s = outlook.shrink_s + _steps_s(outlook.steps_left, outlook.step_shrunk_s)
+    if math.isinf(without_spare_s) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
+        return without_spare_s
     before = min(math.ceil(max(outlook.arrival_s - outlook.shrink_s, 0.0) / outlook.step_shrunk_s), outlook.steps_left)
     rest = outlook.steps_left - before
     grown = outlook.shrink_s + before * outlook.step_shrunk_s + outlook.admit_s + _steps_s(rest, outlook.step_full_s)
-    return min(alone, grown)
+    return min(without_spare_s, grown)
 
 
 def _steps_s(count: int, step_s: float) -> float:

@@ -121,8 +121,8 @@ class CollectiveBackend:
         self._unformed: list[Group] = []  # groups whose process groups have not begun to form
         self.faults = NcclFaults(run_folder)
         self._why_ruled_out = ""  # why NCCL is off for the rest of the run; empty while it may be used
-        self._must_tell_of_ruling = False
-        self._steps_to_prove = 0  # for so many more steps, the members compare samples of NCCL's results
+        self._must_report_nccl_off = False
+        self._steps_to_check = 0  # for so many more steps, the members compare samples of NCCL's results
         self._has_compared = False  # such samples were compared since the last commit
         self._ending: list[TorchGroup] = []  # aborted process groups whose threads may still run
         self._is_blocked = False  # too many of them still run to form a new one
@@ -195,7 +195,7 @@ class CollectiveBackend:
                 process_group.confirm()
         except RuntimeError as error:
             self._interrupt_all(everyone, error)
-        if not self._steps_to_prove:
+        if not self._steps_to_check:
             self._unconfirmed = []
             self._count_success()
 
@@ -205,7 +205,7 @@ class CollectiveBackend:
         The members check them by comparing samples. Raises PeerLost if a result may be invalid.
         """
         self.confirm(everyone)
-        if self._steps_to_prove and self._edits == self._mesh.edit_count:
+        if self._steps_to_check and self._edits == self._mesh.edit_count:
             self._compare_samples(everyone, "")
 
     def _compare_samples(self, everyone: Group, why: str) -> bool:
@@ -226,23 +226,23 @@ class CollectiveBackend:
             why = f"{type(error).__name__}: {error}"
         rows, summaries = reports.exchange(
             everyone,
-            [bool(why), bool(self._unconfirmed), self._steps_to_prove],
+            [bool(why), bool(self._unconfirmed), self._steps_to_check],
             "samples",
             wrong=reports.concatenation(map(astuple, balances), lambda rows: wrong_routes([*starmap(Balance, rows)])),
         )
-        have_failed, have_ordered, steps_to_prove = zip(*rows, strict=True)
+        have_failed, have_enqueued, steps_to_prove = zip(*rows, strict=True)
         if any(have_failed):
             self._fail(why)
         elif routes := summaries["wrong"]:
             self.faults.note_wrong_results()
             self._rule_out(everyone, f"its {' and '.join(routes)} have given wrong results, which no update has used")
-            self._tell_of_ruling()
+            self._report_nccl_off()
         else:
-            self._steps_to_prove = max(steps_to_prove)  # a recovery may have committed a step on some members only
+            self._steps_to_check = max(steps_to_prove)  # a recovery may have committed a step on some members only
             self._has_compared = True
             self._unconfirmed = []
             return True
-        if any(have_ordered):
+        if any(have_enqueued):
             everyone.barrier()  # all members must know the result before a link closes
             for link in [*self._mesh.links.values()]:
                 link.shut_down()  # the nodes answer with a view, in which the step is repeated
@@ -251,12 +251,12 @@ class CollectiveBackend:
 
     def note_commit(self) -> None:
         """Count a committed step in which NCCL's results were checked; after `PROVED_STEPS` of them, the checks end."""
-        if self._must_tell_of_ruling:  # not earlier, as the output of a restarted worker is hidden until it trains
-            self._tell_of_ruling()
+        if self._must_report_nccl_off:  # not earlier, as the output of a restarted worker is hidden until it trains
+            self._report_nccl_off()
         if self._has_compared:
             self._has_compared = False
-            self._steps_to_prove -= 1
-            if not self._steps_to_prove:
+            self._steps_to_check -= 1
+            if not self._steps_to_check:
                 self.faults.forget()
                 for group in (self._groups or {}).values():
                     group.proof = None
@@ -265,7 +265,7 @@ class CollectiveBackend:
     def is_on_probation(self) -> bool:
         """Whether NCCL is not trusted yet: its process groups are forming, or its first results are still checked."""
         is_forming = self._kind is Collectives.NCCL and self._groups is not None and not self._agreed
-        return is_forming or self._steps_to_prove > 0
+        return is_forming or self._steps_to_check > 0
 
     def interrupt(self, everyone: Group, error: Exception) -> NoReturn:
         """Make all members repeat the step in a new view, after a process group has failed in the caller's hands.
@@ -374,7 +374,7 @@ class CollectiveBackend:
         Collective.
         """
         everyone.barrier()  # unlike a process group, the built-in transport tells which member is late
-        must_compare = self._steps_to_prove > 0
+        must_compare = self._steps_to_check > 0
         outcome, why = self._attempt(device, work)
         if must_compare:
             if not self._compare_samples(everyone, why):
@@ -429,7 +429,7 @@ class CollectiveBackend:
             pass
         if self._agreed and self._kind is Collectives.NCCL and PROVED_STEPS:
             # New NCCL groups aren't trusted at once: samples of their results are compared in their first steps.
-            self._steps_to_prove = PROVED_STEPS
+            self._steps_to_check = PROVED_STEPS
             for members, group in (self._groups or {}).items():
                 group.proof = RouteProof(group.rank, members)
 
@@ -489,14 +489,14 @@ class CollectiveBackend:
 
     def _rule_out(self, everyone: Group, why: str) -> None:
         """Use the built-in transport for the rest of the run; the first member will say why, once."""
-        self._must_tell_of_ruling |= everyone.rank == 0 and not self._why_ruled_out
+        self._must_report_nccl_off |= everyone.rank == 0 and not self._why_ruled_out
         self._why_ruled_out = why
         self._give_up(everyone, "")
 
-    def _tell_of_ruling(self) -> None:
+    def _report_nccl_off(self) -> None:
         """Tell the user that NCCL is off for the rest of the run, if this member has yet to do so."""
-        if self._must_tell_of_ruling:
-            self._must_tell_of_ruling = False
+        if self._must_report_nccl_off:
+            self._must_report_nccl_off = False
             self._tell_failure(self._why_ruled_out, FOR_GOOD)
 
     def _give_up(self, everyone: Group, why: str) -> None:
@@ -564,7 +564,7 @@ class CollectiveBackend:
                 self._count_failure(group.failure)
         self._groups = None
         self._agreed = False
-        self._steps_to_prove = 0
+        self._steps_to_check = 0
         self._has_compared = False
 
     def close(self) -> None:

@@ -133,7 +133,7 @@ class FolderTrial:
 
     def is_shared(self, group: Group, folder: Path, timeout_s: float) -> bool:
         """Tell whether all members see, each in its `folder`, a file that the first one writes. Collective."""
-        mark = gather_json(group, self._leave_mark(folder) if group.rank == 0 else "")[0]
+        mark = gather_json(group, self._write_marker_file(folder) if group.rank == 0 else "")[0]
         if not mark:  # the folder can't be written; the next real write there reports why
             return True
         deadline = Deadline(min(timeout_s, SEEN_S))
@@ -173,7 +173,7 @@ class FolderTrial:
             with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
                 for place in places:
                     abilities = storage.try_folder(place.folder)
-                    mark = self._leave_mark(place.marks) if leaves_marks else ""
+                    mark = self._write_marker_file(place.marks) if leaves_marks else ""
                     is_needed = place.is_needed and has_writer
                     findings.append(Finding(*whereabouts, str(place.folder), place.setting, is_needed, mark, abilities))
 
@@ -182,7 +182,7 @@ class FolderTrial:
         thread.join(ANSWER_S)
         return [*findings]  # a copy, as the thread may still be running
 
-    def _leave_mark(self, folder: Path | None) -> str:
+    def _write_marker_file(self, folder: Path | None) -> str:
         """Write a small file for other nodes to look for, and return its path; empty if none was written."""
         if folder is not None and not folders.is_remote(folder):
             with suppress(OSError):
@@ -203,7 +203,7 @@ class FolderTrial:
         refusals = [Verdict(*row)._replace(is_refusal=True) for verdicts, _ in rows for row in verdicts]
         _follow(refusals, informs_user=False)
         if not any(is_unseen for _, is_unseen in rows):
-            self._remove_marks()
+            self._remove_marker_files()
         elif node and self._watcher is None:
             self._watcher = threading.Thread(target=self._watch, args=(wanted,), name="folder trial", daemon=True)
             self._watcher.start()
@@ -214,7 +214,7 @@ class FolderTrial:
         verdicts = self._look_for(wanted, SEEN_S)
         _follow(verdicts, informs_user=not self._closing.is_set())
         self._closing.wait(end_of_marks.left_s())
-        self._remove_marks()
+        self._remove_marker_files()
 
     def _look_for(self, findings: Sequence[Finding], timeout_s: float) -> list[Verdict]:
         """Wait for the findings' mark files to appear, and return a warning for each one that doesn't in time."""
@@ -245,7 +245,7 @@ class FolderTrial:
             paths.append(mark)
         return any(os.path.exists(path) for path in paths if not folders.is_remote(path))
 
-    def _remove_marks(self) -> None:
+    def _remove_marker_files(self) -> None:
         marks, self._marks = self._marks, []
         for mark in marks:
             with suppress(OSError), write_sandbox.outside_of_sandbox():
@@ -255,7 +255,7 @@ class FolderTrial:
         self._closing.set()
         if self._watcher is not None:
             self._watcher.join(ANSWER_S)
-        self._remove_marks()
+        self._remove_marker_files()
 
 
 def _gather(group: Group | None, value: Any) -> list[Any]:

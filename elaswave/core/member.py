@@ -246,19 +246,19 @@ class Member:
     def await_device(self) -> None:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
         self._passes.clear()
-        if self._computes_elsewhere:
+        if self._uses_accelerator:
             self.mesh.await_device(device.record_event(self.device))
 
     def keep_pace(self) -> None:
         """Limit how far the device lags behind the host, so that progress is known. Call it after enqueueing a pass."""
-        if not self._computes_elsewhere:
+        if not self._uses_accelerator:
             return
         self._passes.append(device.record_event(self.device))
         if len(self._passes) > QUEUED_PASSES_MAX:
             self.mesh.await_device(self._passes.popleft())
 
     @property
-    def _computes_elsewhere(self) -> bool:
+    def _uses_accelerator(self) -> bool:
         """Whether this worker has chosen a device other than the CPU."""
         return "device" in vars(self) and self.device != device.CPU  # reading the cached property would choose one
 

@@ -63,8 +63,8 @@ def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -
         ),
         Rule.SURVIVORS: (workers, _survivors(record)),
         Rule.VIEWS: (_count(record.views, "membership"), _views(record)),
-        Rule.PRIMARIES: (primaries, _primaries(record)),
-        Rule.DEADLINES: (workers, _deadlines(record)),
+        Rule.PRIMARIES: (primaries, _primary_violations(record)),
+        Rule.DEADLINES: (workers, _deadline_violations(record)),
     }
     if over:
         results[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), left_over(record))
@@ -265,7 +265,7 @@ def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]
             yield f"steps were committed in views {earlier} and {later}, though {later} does not follow from {earlier}"
 
 
-def _primaries(record: RunRecord) -> Iterator[str]:
+def _primary_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that one primary leads at a time: a view published twice, or an older term."""
     for epoch, published in record.views.items():
         if len(published) > 1:
@@ -278,7 +278,7 @@ def _primaries(record: RunRecord) -> Iterator[str]:
             yield f"view {later} is of term {after['term']}, view {earlier} before it of term {before['term']}"
 
 
-def _deadlines(record: RunRecord) -> Iterator[str]:
+def _deadline_violations(record: RunRecord) -> Iterator[str]:
     """Yield the violations of the rule that no wait is longer than its limit, judged by gaps in members' events."""
     elastic = record.settings.elasticity
     operation_s = elastic.collective_timeout_s

@@ -92,7 +92,7 @@ class Mesh:
         self._may_read_peer_memory = transport is Transport.AUTO
         self._groups: dict[str, Group] = {}
         self._links_by_fd: dict[int, Link] = {}
-        self._wanted: dict[str, float] = {}  # workers without a link, each with the time of its next dial
+        self._next_dial_at: dict[str, float] = {}  # workers without a link, each with the time of its next dial
         self._dialled: dict[str, Link] = {}  # connections from here that are not up yet
         self._unsent_notes: dict[str, dict[int, bytes]] = {}  # frames by worker and tag, until it has a link
         self._last_notes: dict[tuple[str, int], bytes] = {}  # the last note sent, by worker and tag
@@ -243,7 +243,7 @@ class Mesh:
                 self._drop(links[peer])
         for peer in self._dialled.keys() - addresses.keys():
             self._drop(self._dialled[peer])
-        self._wanted = dict.fromkeys(self._wanted.keys() & addresses.keys(), 0.0)
+        self._next_dial_at = dict.fromkeys(self._next_dial_at.keys() & addresses.keys(), 0.0)
         self._unsent_notes.clear()
         self._last_notes.clear()
         self._view_addresses = addresses
@@ -266,7 +266,7 @@ class Mesh:
 
     def request_link(self, peer: str) -> None:
         """Ask for a link to a peer, without blocking. It is made while both workers poll or wait."""
-        self._wanted.setdefault(peer, 0.0)  # the time of the next attempt: at once
+        self._next_dial_at.setdefault(peer, 0.0)  # the time of the next attempt: at once
 
     def await_links(self, peers: Iterable[str]) -> None:
         """Ask for the missing links to these workers, and wait for them; links broken in this epoch are skipped."""
@@ -417,7 +417,7 @@ class Mesh:
 
     def _progress(self, timeout_s: float, busy_until_s: float = 0.0) -> None:
         """Wait up to `timeout_s` for events and handle them; also dial wanted peers, and push pending sends."""
-        if self._wanted:
+        if self._next_dial_at:
             self._dial_wanted()
             timeout_s = min(timeout_s, REDIAL_S)
         for fd, mask in self._next_events(timeout_s, busy_until_s):
@@ -461,9 +461,9 @@ class Mesh:
     def _dial_wanted(self) -> None:
         """Dial the workers to which a link was requested, each at most once in `REDIAL_S`."""
         now_s = SYSTEM.monotonic()
-        for peer in sorted(self._wanted.keys() - self._dialled.keys()):
-            if self._wanted[peer] <= now_s and self._may_link(peer):
-                self._wanted[peer] = now_s + REDIAL_S
+        for peer in sorted(self._next_dial_at.keys() - self._dialled.keys()):
+            if self._next_dial_at[peer] <= now_s and self._may_link(peer):
+                self._next_dial_at[peer] = now_s + REDIAL_S
                 self._dial(peer, self._view_addresses[peer])
 
     def _dial(self, peer: str, address: Mapping[str, object]) -> None:
@@ -492,12 +492,12 @@ class Mesh:
         Links are opened by the worker with the larger id. A connection from the smaller id is only a request for one,
         so it is dropped.
         """
-        if self._end_introduction(link) == (self.worker_id < link.peer):  # the smaller id has opened it
+        if self._remove_from_connecting(link) == (self.worker_id < link.peer):  # the smaller id has opened it
             self._drop(link)
             if link.peer not in self.links:
                 self.request_link(link.peer)
             return
-        self._wanted.pop(link.peer, None)
+        self._next_dial_at.pop(link.peer, None)
         older = self.links.get(link.peer)
         if older is not None:
             self._drop(older)
@@ -508,7 +508,7 @@ class Mesh:
         for frame in self._unsent_notes.pop(link.peer, {}).values():
             link.send(frame)
 
-    def _end_introduction(self, link: Link) -> bool:
+    def _remove_from_connecting(self, link: Link) -> bool:
         """Remove a link from the connections that are not up yet, and return whether this worker has dialled it."""
         self._listeners.strangers.pop(link.fd, None)
         num_dialled = len(self._dialled)
@@ -544,7 +544,7 @@ class Mesh:
         if link.is_closed:
             return
         self._links_by_fd.pop(link.fd, None)
-        self._end_introduction(link)
+        self._remove_from_connecting(link)
         try:
             self._epoll.unregister(link.fd)
         except OSError:

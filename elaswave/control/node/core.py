@@ -117,7 +117,7 @@ class NodeCore:
             and self.coordinator is None
             and now - self._primary_heard_at > self.timeouts.suspicion_s
         ):
-            self._lose_link(now)
+            self._drop_primary_link(now)
         if self.coordinator is not None:
             self._tell_coordinator(now, Coordinator.tick)
         if now >= self._next_heartbeat_at:
@@ -247,7 +247,7 @@ class NodeCore:
             self.failover.lost_primary(now)
             self.advance(now)
 
-    def _lose_link(self, now: float) -> None:
+    def _drop_primary_link(self, now: float) -> None:
         """Close the connection to a primary that is silent or gone, and begin the search for a new one."""
         self.actions.append(CloseLink())
         self._primary_address = None
@@ -260,7 +260,7 @@ class NodeCore:
         if self.coordinator is not None:
             self._tell_coordinator(now, Coordinator.gone, node_id)
         elif roster is not None and node_id == roster.primary and self._primary_address is not None:
-            self._lose_link(now)
+            self._drop_primary_link(now)
         self.advance(now)
 
     def on_primary_message(self, now: float, message: msg.Message) -> None:
@@ -274,7 +274,7 @@ class NodeCore:
         elif isinstance(message, msg.Bye):
             if self.failover.roster is not None:
                 self.failover.gone.add(self.failover.roster.primary)
-            self._lose_link(now)
+            self._drop_primary_link(now)
         else:
             self._handle_from_primary(now, message)
         self.advance(now)

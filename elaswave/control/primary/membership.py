@@ -264,7 +264,7 @@ def next_view(now: float, state: MembershipState) -> tuple[View | None, str]:
         return None, "nothing has changed"
     if now < (state.loss_due if changes.lost else state.join_due):
         return None, "waiting for changes that may share the view"
-    view = _successor_of(state.view, state, changes)
+    view = _view_after(state.view, state, changes)
     return view, view.reason
 
 
@@ -303,7 +303,7 @@ def _first_view(state: MembershipState) -> tuple[View | None, str]:
     return view, reason
 
 
-def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
+def _view_after(old: View, state: MembershipState, changes: Changes) -> View:
     """Return the view that follows `old` once the changes are applied."""
     staying = [
         replace(member, address=changes.addresses[member.worker_id])

@@ -346,7 +346,7 @@ def unchecked(_folder: Path) -> str:
     return ""
 
 
-def _newest_whole(
+def _newest_undamaged(
     newest_first: Iterable[Path], damage: DamageCheck, is_complete: Callable[[Path], bool] = lambda _: True
 ) -> Path | None:
     """Return the newest complete checkpoint that isn't damaged; None if there are no checkpoints.
@@ -392,10 +392,10 @@ def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unc
         folder = earlier[0]
     if (folder / MANIFEST_FILE).is_file():
         return folder
-    steps = list_checkpoints(folder) or list_checkpoints(folder / SUBFOLDER) or _in_configured_folder(folder)
-    steps = steps or list_checkpoints(folder / LAST_SUBFOLDER)
-    steps = steps or [aside for aside in _replaced_by(folder) if (aside / MANIFEST_FILE).is_file()]
-    if (chosen := _newest_whole(reversed(steps), damage)) is not None:
+    checkpoints = list_checkpoints(folder) or list_checkpoints(folder / SUBFOLDER) or _in_configured_folder(folder)
+    checkpoints = checkpoints or list_checkpoints(folder / LAST_SUBFOLDER)
+    checkpoints = checkpoints or [aside for aside in _replaced_by(folder) if (aside / MANIFEST_FILE).is_file()]
+    if (chosen := _newest_undamaged(reversed(checkpoints), damage)) is not None:
         return chosen
     if not folder.exists():
         in_runs = Path("runs") / path
@@ -453,7 +453,7 @@ def find_resumable(
         number: which of the script's trainings resumes, from 0; it counts only with `checkpoint.folder`.
     """
     if config.checkpoint.folder:
-        newest = _newest_whole(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
+        newest = _newest_undamaged(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
         if newest is None:
             return None
         manifest = read_manifest(newest)
@@ -464,7 +464,7 @@ def find_resumable(
         return newest
     if run_folder is None:
         raise ConfigError(RESUME_SETTING, AUTO, "this job has no run folder; name the place in checkpoint.folder")
-    return _newest_whole(_of_earlier_runs(config, run_folder, differs), damage)
+    return _newest_undamaged(_of_earlier_runs(config, run_folder, differs), damage)
 
 
 def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
@@ -508,7 +508,7 @@ def newest_by_pointer(
         others.sort(key=lambda child: child.stat().st_mtime, reverse=True)
         named = [parent / (parent / latest).read_text().strip()] if (parent / latest).is_file() else []
         candidates = chain(named, (child for child in others if child not in named and is_complete(child)))
-        if (chosen := _newest_whole(candidates, damage, is_complete)) is not None:
+        if (chosen := _newest_undamaged(candidates, damage, is_complete)) is not None:
             return chosen
     return None
 

@@ -64,7 +64,7 @@ def is_unfinished(folder: Path) -> bool:
 @contextmanager
 def updating(folder: Path) -> Iterator[Path]:
     """Yield an empty folder for the new files, and move them into `folder` when the context ends without an error."""
-    _move_rest(folder)
+    _finish_pending_moves(folder)
     for abandoned in folder.glob(f"{UNFINISHED_PREFIX}*"):
         shutil.rmtree(abandoned, ignore_errors=True)
     unfinished = folder / f"{UNFINISHED_PREFIX}{folders.unique_name()}"
@@ -85,12 +85,12 @@ def publish(written: Path, folder: Path) -> None:
     if not folder.exists():
         written.rename(folder)
         return
-    _move_rest(folder)
+    _finish_pending_moves(folder)
     shutil.rmtree(folder / COMPLETE, ignore_errors=True)
     # Mark the update as complete first, so that another process can finish moving it if this one is killed.
     if not storage.rename_folder(written, folder / COMPLETE):
         (written / COMPLETE_MARK).touch()
-    _move_rest(folder)
+    _finish_pending_moves(folder)
     for emptied in (written, folder / COMPLETE):
         shutil.rmtree(emptied, ignore_errors=True)
 
@@ -101,13 +101,13 @@ def finish(folder: Path) -> None:
     Call this before reading. Any number of workers may do so at once, also from the write sandbox.
     """
     with write_sandbox.outside_of_sandbox() if write_sandbox.is_sandboxed() else nullcontext():
-        _move_rest(folder)
+        _finish_pending_moves(folder)
     if is_unfinished(folder):
         why = "is incomplete, as its writer was killed; delete it, and resume from the one before"
         raise ConfigError("checkpoint", str(folder), why)
 
 
-def _move_rest(folder: Path) -> None:
+def _finish_pending_moves(folder: Path) -> None:
     """Move the files of complete updates that are not in their places yet into the checkpoint's folder."""
     marked = (mark.parent for mark in folder.glob(f"{UNFINISHED_PREFIX}*/{COMPLETE_MARK}"))
     for update in filter(Path.is_dir, (folder / COMPLETE, *marked)):

@@ -41,7 +41,7 @@ TRIAL_ROUNDS = 8
 TRIAL_TOLERANCE = 0.02  # of a result's norm; bfloat16 has 8 bits
 
 
-def _made_for(device: torch.device) -> list[str]:
+def _implementations_for(device: torch.device) -> list[str]:
     """Return the FlashAttentions that torch has for this GPU, even if their packages are missing."""
     if device.type == "cpu" or torch.version.hip or not hasattr(registry, "restore_flash_attention_impl"):
         return []
@@ -51,7 +51,7 @@ def _made_for(device: torch.device) -> list[str]:
 
 
 def _all_installed_for(device: torch.device) -> list[str]:
-    return [name for name in _made_for(device) if installed(PACKAGES[name])]
+    return [name for name in _implementations_for(device) if installed(PACKAGES[name])]
 
 
 def installed_for(device: torch.device) -> str:
@@ -61,7 +61,7 @@ def installed_for(device: torch.device) -> str:
 
 def missing_package(device: torch.device) -> str:
     """Name the packages that would give this device an implementation; empty if it has one, or there is none."""
-    return "" if installed_for(device) else " or ".join(PACKAGES[name] for name in _made_for(device))
+    return "" if installed_for(device) else " or ".join(PACKAGES[name] for name in _implementations_for(device))
 
 
 def releases_for(device: torch.device) -> dict[str, str]:
@@ -126,7 +126,7 @@ class _Router:
         with warnings.catch_warnings(action="ignore"):  # torch tells that a kernel is overridden
             self._handle: Any = registry._registry._FLASH_ATTENTION_IMPLS[name]()
         self._fast = {op: present_kernel(op, device_type) for op in (FORWARD, BACKWARD)}
-        self._verdicts: dict[_Kind, bool] = {}  # by kind of call: whether the fast kernels have passed their trial
+        self._trial_results: dict[_Kind, bool] = {}  # by kind of call: whether the fast kernels have passed their trial
         self._overrides = Overrides(device_type)
         for op, kernel in self._plain.items():
             self._overrides.replace(op, partial(self._compute, op) if op in self._fast else kernel)
@@ -145,10 +145,10 @@ class _Router:
         if not (is_plain_call and torch.are_deterministic_algorithms_enabled()):
             return False
         kind = _Kind.of(arguments)
-        if kind not in self._verdicts:
+        if kind not in self._trial_results:
             with exemptions.suspended():
-                self._verdicts[kind] = self._passes_trial(kind, query.device)
-        return self._verdicts[kind]
+                self._trial_results[kind] = self._passes_trial(kind, query.device)
+        return self._trial_results[kind]
 
     def _passes_trial(self, kind: _Kind, device: torch.device) -> bool:
         """Return whether the fast kernels run, agree with torch's, and repeat their bits."""

@@ -142,9 +142,9 @@ class CallCounter:
             unordered = arguments | {DETERMINISTIC: False}
             return self._seconds(lambda: kernel(arguments)) - self._seconds(lambda: kernel(unordered))
         with _allowing(calls.backends):
-            deterministic_s = self._seconds(_as_script_calls(name, arguments))
+            deterministic_s = self._seconds(_sdpa_call_for(name, arguments))
             with any_kernels():
-                return deterministic_s - self._seconds(_as_script_calls(name, arguments))
+                return deterministic_s - self._seconds(_sdpa_call_for(name, arguments))
 
     def _seconds(self, call: Callable[[], object]) -> float:
         """Return how long a call takes on the device: the best of some rounds, after a warm-up."""
@@ -185,7 +185,7 @@ def _allowing(backends: list[SDPBackend]) -> Iterator[None]:
         yield
 
 
-def _as_script_calls(name: str, arguments: Arguments) -> Callable[[], object]:
+def _sdpa_call_for(name: str, arguments: Arguments) -> Callable[[], object]:
     """Return a function that runs the forward or the backward pass of `scaled_dot_product_attention`.
 
     torch chooses a kernel anew for it.

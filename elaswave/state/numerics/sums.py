@@ -70,7 +70,7 @@ class Sums(Scaled):
         self._sum_dtype = dtype_of_sums(numerics, device)
         self._in_place_means = InPlaceMeans(self._bounds)
         # For a copy of the first batch's gradients. It takes no memory until it is written; None once `_total` is used.
-        self._room_for_first = allocate(self._size, torch.float32) if device == CPU and self._is_exact else None
+        self._first_batch_buffer = allocate(self._size, torch.float32) if device == CPU and self._is_exact else None
         self._magnitudes = MagnitudeReader(self._note_magnitude)
         self._overlapped: OverlappedReduction | None = None
         # What the last step was like, and the next one probably is:
@@ -193,10 +193,10 @@ class Sums(Scaled):
         """Add gradients to this worker's total, and note their largest magnitudes for the check of the scales."""
         if not gradients:
             return
-        if self._room_for_first is not None and not self._first_gradients:
-            self._copy_first(gradients, self._room_for_first)
+        if self._first_batch_buffer is not None and not self._first_gradients:
+            self._copy_first(gradients, self._first_batch_buffer)
             return
-        self._widen_first()
+        self._move_first_to_total()
         for addends in self._addends(gradients):
             self._magnitudes.add(*self._write_sums(addends, self._total, 0))
         for index in gradients:
@@ -208,11 +208,11 @@ class Sums(Scaled):
         self._magnitudes.add([*copies], loops.largest([*copies.values()]))
         self._first_gradients = copies
 
-    def _widen_first(self) -> None:
+    def _move_first_to_total(self) -> None:
         """Move the copy of the first batch, if any, to the total, and use only the total from now on."""
         gradients = self._first_gradients
         self._first_gradients = {}
-        self._room_for_first = None
+        self._first_batch_buffer = None
         self._add_to_total(gradients)
 
     def _write_sums(self, gradients: FlatGradients, out: torch.Tensor, start: int) -> tuple[list[int], Magnitudes]:
@@ -359,7 +359,7 @@ class Sums(Scaled):
 
     def _complete_total(self) -> torch.Tensor:
         """Return this worker's sums of all its batches, with zeros for the parameters that had no gradient."""
-        self._widen_first()
+        self._move_first_to_total()
         self._add_last_to_total()
         for index in self._indices:
             if not self._is_in_total[index]:
@@ -392,7 +392,7 @@ class Sums(Scaled):
 
     def _pack_bucket(self, bucket: range, gradients: FlatGradients, num_workers: int) -> torch.Tensor:
         """Return this worker's sums of a bucket as one tensor, padded to equal shares for the workers."""
-        self._widen_first()
+        self._move_first_to_total()
         first = self._bounds[bucket.start][0]
         size = self._bounds[bucket.stop - 1][1] - first
         packed = torch.empty(size + -size % num_workers, dtype=self._sum_dtype, device=self.device)

@@ -158,7 +158,7 @@ def flush(on: bool, device: torch.device = CPU) -> None:
     if device != CPU:
         _OnDevice.apply(torch.zeros(1, device=device, requires_grad=True), on).backward()
     if torch.get_num_threads() > 1:
-        _set_threads(on)
+        _set_flushing_in_threads(on)
 
 
 class _OnDevice(torch.autograd.Function):
@@ -175,7 +175,7 @@ class _OnDevice(torch.autograd.Function):
         return gradients[0], None
 
 
-def _set_threads(on: bool) -> None:
+def _set_flushing_in_threads(on: bool) -> None:
     """Turn flushing on or off in each of torch's OpenMP threads; raise ConfigError if it can't be turned on."""
     size = torch.get_num_threads()
 
