@@ -30,6 +30,7 @@ KEY_SHARE = 0.25  # of a layer's width that its keys have, and its values
 
 
 def _assumed(value: float, about: str, *, of_experts: bool = False) -> Any:
+    """Declare a field of `JobSize` with an assumed default `value`, which `about` describes to the user."""
     return field(default=value, metadata={"about": about, "of_experts": of_experts})
 
 
@@ -150,7 +151,11 @@ class Cost:
 
 
 def ddp(job: JobSize) -> Cost:
-    """Estimate the cost of training with plain DistributedDataParallel, without ElasWave."""
+    """Estimate the cost of training with plain DistributedDataParallel, without ElasWave.
+
+    The numbers are bytes per parameter: an all-reduce of float32 receives 8, accumulating a gradient reads and writes
+    12, AdamW reads and writes 28, and the device holds 20.
+    """
     exchange_s = _received(job, 8) / _between_devices(job)
     step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
     return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
@@ -161,7 +166,7 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
 
     Gradient sums are reduced while the last batch computes, and then their means are gathered.
     """
-    width = 8 if job.is_exact else 4
+    width = 8 if job.is_exact else 4  # bytes per element of a gradient sum
     bytes_to_add = 4 + 2 * width  # a gradient is read, and its sum read and written
     scan_s = _scan_s(job, bytes_to_add * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
     exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
@@ -169,6 +174,7 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
     idle_s = VOTE_S + WHOLE_CALLS * job.layers / job.python_calls
     failure = _whole_failure(job, nccl) if job.workers > 1 else None
     return Cost(
+        # 16 bytes: a float32 weight, its gradient and AdamW's two moments
         device_bytes=(16 + width + width / job.workers) * job.model_parameters,
         received_bytes=_received(job, width + 4),
         step_s=_compute_s(job) + _determinism_s(job) + scan_s + unhidden_s + idle_s,
@@ -182,7 +188,7 @@ def _whole_failure(job: JobSize, nccl: bool) -> Failure:
     """Estimate the time that one worker's failure costs a job with an unsharded model."""
     return Failure(
         repeated_s=_extra_batches(job) / job.batches * _compute_s(job),
-        moving_s=12 * job.model_parameters / _through_hosts(job),
+        moving_s=12 * job.model_parameters / _through_hosts(job),  # a float32 weight and AdamW's two moments
         pinning_s=0.0,
         nccl_s=nccl * (ABORT_S + 2 * _forming_s(job)),
         short_handed_s=_short_handed_s(job),
@@ -207,7 +213,8 @@ def _forming_s(job: JobSize) -> float:
 def fsdp(job: JobSize) -> Cost:
     """Estimate the cost of training with plain FSDP2, without ElasWave.
 
-    FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch.
+    FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch. These make
+    8 bytes per parameter. A weight with its gradient and moments takes 16, and AdamW reads and writes 28.
     """
     model = _model_size(job, job.shards)
     parts = _parts(job)
@@ -238,7 +245,7 @@ def _activation_bytes(job: JobSize) -> tuple[float, float, float]:
 
     The figures assume that nothing is computed twice.
     """
-    of_own_tokens = 2 * job.tokens * job.width * job.layers
+    of_own_tokens = 2 * job.tokens * job.width * job.layers  # 2 bytes for each bfloat16
     return (
         2 * TENSOR_EXCHANGES * of_own_tokens * (job.tp - 1),
         4 * KEY_SHARE * of_own_tokens * (job.cp - 1),  # keys and values, and their gradients
@@ -305,6 +312,7 @@ def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
         elements += job.expert_parameters * (ceil(job.expert_count / workers) * workers / job.expert_count - 1)
     elements /= job.partners
     block_elements = sum(part.model_parameters for part in _parts(job)) / job.layers
+    # 12 bytes: a float32 weight and AdamW's two moments
     return memory.ModelSize(state_bytes=12 * elements, trained_elements=elements, block_elements=block_elements)
 
 
@@ -428,6 +436,7 @@ def expert_traffic(job: JobSize) -> ExpertTraffic:
     return ExpertTraffic(
         sharded=job.batches * experts.sharded_bytes(job.workers, is_exact=job.is_exact),
         parallel=experts.parallel_bytes(job.workers, job.workers, job.tokens),
+        # The number of workers cancels out of this ratio, so two stand for any.
         equal_at_tokens=experts.sharded_bytes(2, is_exact=job.is_exact) / experts.parallel_bytes(2, 2, 1),
     )
 
@@ -456,7 +465,7 @@ def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
         if nccl:
             width_s = job.batches * _received(part, 1) / _between_devices(part)
             compute_s += CONTENTION * max(0, sent_width - 4) * width_s
-            exchange_s += (sent_width + 4) * width_s
+            exchange_s += (sent_width + 4) * width_s  # 4 bytes: two gathers of the weights in bfloat16
         else:  # the host waits for each exchange
             compute_s += job.batches * (2 * _exchange_s(part, 2, nccl) + _exchange_s(part, width, nccl, sums=True))
     return max(compute_s, exchange_s)
@@ -488,7 +497,7 @@ def workers_needed(job: JobSize) -> int | None:
     Returns None if no number is enough.
     """
     stride = lcm(job.per_node, job.partners)
-    for workers in range(stride, 1 << 17, stride):
+    for workers in range(stride, 1 << 17, stride):  # larger jobs are not considered
         shrunk = after_loss(replace(job, workers=workers))
         if fits(shrunk, sharded(shrunk, nccl=False)):
             return workers
@@ -503,7 +512,8 @@ def _compute_s(job: JobSize) -> float:
 def _determinism_s(job: JobSize) -> float:
     """Return the seconds by which deterministic attention makes a step slower.
 
-    Causal attention has seven products of half a sequence for each token.
+    Forward and backward take seven matrix products. With a causal mask, a token sees half of its sequence on average,
+    which cancels the two operations of a multiply-add.
     """
     if job.numerics is Numerics.FAST:
         return 0.0

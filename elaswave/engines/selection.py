@@ -58,7 +58,7 @@ def provide_group(member: Member) -> None:
     def begin(*arguments: Any, **options: Any) -> None:
         """Stand in for `init_process_group`: select the sharded engine, which makes the group, or call torch's."""
         sharded = sharded_engine()
-        if type(member.engine) is Engine:
+        if type(member.engine) is Engine:  # no engine is selected yet
             engine_of(member, sharded)
         elif member.has_finished or (type(member.engine) is not sharded and arguments):
             _init_process_group(*arguments, **options)
@@ -128,7 +128,7 @@ def loop_for_kept_models(job: HasMember) -> "Loop":
     has begun, it stays.
     """
     loop = loop_of(job)
-    if loop.engine.computes_alone:
+    if loop.engine.computes_alone:  # it is the replicated engine already
         return loop
     from elaswave.engines.loop.engine import ReplicatedEngine
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -80,6 +80,7 @@ def _newest_of_earlier_runs(
 
 
 def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
+    """Return the shape of each parameter in a universal checkpoint, by name."""
     groups = export.model_states(folder)["param_shapes"]
     return {name: tuple(shape) for group in groups for name, shape in group.items()}
 
@@ -102,6 +103,7 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
     checkpoints = member.checkpoints
     parent = checkpoints.path_of(step).parent
+    # Rank 0 chooses the temporary folder's name for all.
     unfinished = parent / gather_json(group, group.rank == 0 and export.unfinished_path(parent, step).name)[0]
     sizes = None
     try:
@@ -198,7 +200,7 @@ def _read_universal(
     target = TensorBlock(kinds, count(layout.ranges(rank)))
     spans = [(name, start, start + math.prod(shape)) for name, shape, start in parameters]
     export.read_universal_into(folder, list(pieces(spans, layout.ranges(rank), target.tensors)))
-    state = {"step": ["float32", step]}
+    state = {"step": ["float32", step]}  # a tensor as [dtype, value]; see `scalar_state`
     return target, [{"settings": settings, "state": state} for settings in export.settings_of(folder)]
 
 
@@ -247,7 +249,7 @@ def _read_native(
     target = TensorBlock(kinds, count(layout.ranges(rank)))
     local = 0
     for first, last in layout.ranges(rank):
-        start = 0  # of the stretch that one rank has written of one group
+        start = 0  # where this rank's partition of this group begins in the flat state
         for group in _group_numbers(rank_states[0]):
             for rank_state in rank_states:
                 weights = rank_state["single_partition_of_fp32_groups"][group]

@@ -74,19 +74,20 @@ class EngineProxy:
         self.real = None
         if real is None:
             return
-        real._flush_coalesced_reduction_zero12 = lambda optimizer: None
+        real._flush_coalesced_reduction_zero12 = lambda optimizer: None  # so that the next line reduces nothing
         self._coalescing.close()
         real.destroy()
         for hook in (real.module_forward_pre_hook, real.module_forward_post_hook):
             hook.remove()
         real.module.zero_grad()  # the step may be half done
-        vars(real.optimizer).clear()
+        vars(real.optimizer).clear()  # frees their tensors even if something still refers to these objects
         vars(real).clear()
         self._detach_script_tensors()
         del real
         gc.collect()  # frees reference cycles before the next engine needs the memory
 
     def _detach_script_tensors(self) -> None:
+        """Detach the losses and outputs that the script still holds, whose graphs would keep the old engine alive."""
         for reference in self._script_tensors:
             if (tensor := reference()) is not None and tensor._base is None:  # a view can't be detached
                 tensor.detach_()
@@ -118,6 +119,7 @@ class EngineProxy:
             yield number
 
     def __call__(self, *inputs: Any, **named: Any) -> Any:
+        """Run the model, and remember its outputs, so that they can be detached if the engine is rebuilt."""
         outputs = self.real(*inputs, **named)
         self._remember_script_tensors(outputs)
         return outputs
@@ -146,7 +148,7 @@ class EngineProxy:
 
     @property
     def is_step_complete(self) -> bool:
-        """Whether the current step has been committed."""
+        """Whether the script has called `backward` and `step` for every micro-batch of the current step."""
         return self._num_step_calls == self._num_backward_calls == self._num_micro_batches
 
     def reduce_and_update(self) -> None:
@@ -237,7 +239,7 @@ def disconnect() -> None:
     deepspeed = import_deepspeed()
     DEEPSPEED_GROUPS.check()
     dist.destroy_process_group()
-    deepspeed.comm.comm.cdb = None
+    deepspeed.comm.comm.cdb = None  # DeepSpeed caches its backend and its groups in module variables
     groups = deepspeed.utils.groups
     for name in [name for name in vars(groups) if name.startswith("_") and name.isupper()]:
         value = getattr(groups, name)

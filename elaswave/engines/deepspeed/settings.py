@@ -269,6 +269,7 @@ def torch_optimizer_of(block: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
         raise ConfigError("optimizer.type", kind, why)
     options = {option: value for option, value in params.items() if option not in IMPLEMENTATION_PARAMS}
     if name == "AdamW" or (name == "Adam" and params.get("adam_w_mode", True)):
+        # DeepSpeed's own Adam has no weight decay by default, while torch's AdamW has 0.01.
         return "AdamW", {"weight_decay": 0.01 if params.get("torch_adam") else 0.0} | options
     return name, options
 

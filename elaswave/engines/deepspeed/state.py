@@ -160,6 +160,7 @@ def _group_spans(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
 
 
 def _optimizer_state(zero: Any, group: int) -> dict[str, Any]:
+    """Return the inner optimizer's state for this rank's flat partition of a parameter group."""
     return zero.optimizer.state[zero.single_partition_of_fp32_groups[group]]
 
 
@@ -199,6 +200,7 @@ class KeptLayout:
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
     def own_digest(self, slot: ShardSlot) -> int:
+        """Return the digest of this worker's shard, in the version that `slot` holds."""
         return digest(self.layout.ranges(self.rank), slot.tensors)
 
 
@@ -310,7 +312,7 @@ class EngineState:
         self._engine = engine
         self._num_copies = copies
         self.layouts: list[KeptLayout] = []  # the newest layout first
-        self._buffers: dict[int, list[torch.Tensor]] = {}
+        self._buffers: dict[int, list[torch.Tensor]] = {}  # the model's buffers, by step
 
     def wait_for_copies(self) -> None:
         """Wait until the copies of the last step are complete."""
@@ -332,7 +334,7 @@ class EngineState:
             self.layouts = [self._new_layout(kinds_of(zero), view, group)]
         kept = self.layouts[0]
         slot = kept.own_shard.building
-        slot.version = None
+        slot.version = None  # invalid while it is overwritten
         copy_from_engine(zero, kept.layout, kept.rank, slot)
         self._engine.real.global_samples = samples
         kept.scalars[step] = {"loss": loss, **self._scalars()}
@@ -341,7 +343,7 @@ class EngineState:
         rows = gather_rows(group, [signed(kept.own_digest(slot))])
         kept.digests[step] = combine(unsigned(row[0]) for row in rows)
         for stored in (kept.scalars, kept.digests, self._buffers):
-            stored.pop(step - 2, None)
+            stored.pop(step - 2, None)  # only the last two steps are kept
         return kept.digests[step]
 
     def send_copies(self, step: int) -> None:
@@ -366,6 +368,7 @@ class EngineState:
         self._set_scalars(newest.scalars)
         older = {version: buffers for version, buffers in self._buffers.items() if version < newest.version}
         self._buffers = older | {newest.version: self._copy_buffers()}
+        # The old layout stays until the snapshots in the new one are complete.
         self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
         new.pool.start_state(slot)
         return RestoredStep(step=newest.version, loss=newest.scalars["loss"], digest=new.digests[newest.version])

@@ -56,9 +56,12 @@ class EngineSpeeds(Speeds):
         return [*speeds.spares_report(member, step), *times]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
-        """Merge the times that all members reported with a step (`rows`, by rank), to detect stragglers."""
+        """Merge the times that all members reported with a step (`rows`, by rank), to detect stragglers.
+
+        A row is a `report`: figures about spares, then nanoseconds of computing and the number of micro-batches.
+        """
         self.standby = None
-        if not rows[0]:
+        if not rows[0]:  # no times were due in this step
             return
         reports = [
             CostReport(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
@@ -77,7 +80,8 @@ class EngineSpeeds(Speeds):
             return max(share * slow.get(worker_id, 1.0) for worker_id, share in zip(members, shares, strict=True))
 
         worker_id = self.worker_to_swap(member, step_time, step_time)
-        self._agreed = replace(self.agreed, considered=slowdowns(self.agreed))  # those still slow next time may go
+        # Only workers that are still slow at the next report may be replaced.
+        self._agreed = replace(self.agreed, considered=slowdowns(self.agreed))
         return worker_id
 
 
@@ -99,9 +103,9 @@ class Training(Engine):
         self.state = EngineState(self.engine, config.snapshot.copies)
         self.speeds = EngineSpeeds(config)
         self.batch: Batch | None = None
-        self._tried_saving_step = 0
-        self._voted_epoch = 0
-        self._voted_share: list[int] = []
+        self._tried_saving_step = 0  # the last step that was saved, or whose save has failed
+        self._voted_epoch = 0  # the view in which the last step was computed
+        self._voted_share: list[int] = []  # this worker's micro-batches in that step
         self._step_began_s = 0.0
         self._micro_batch_began_s = 0.0
         self._loss = 0.0
@@ -163,10 +167,10 @@ class Training(Engine):
         share = list(self.batch.share(group.rank, group.size))
         self._voted_epoch = member.entered_epoch
         self._voted_share = share
-        gradients = [(number, 0, 1) for number in share]
+        gradients = [(number, 0, 1) for number in share]  # layers 0 to 1: the model counts as one layer
         member.recorder.emit(Ballot, step=step, epoch=member.entered_epoch, losses=share, gradients=gradients)
         member.reach(StepPart.VOTE)
-        (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))
+        (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))  # reports hold only integers
         saving = member.checkpoints.save_report()
         rows = exchange_reports(member, group, [*saving, loss_bits, *self.speeds.report(member, step)]).rows
         member.checkpoints.learn(step, [row[: len(saving)] for row in rows], informs_user=group.rank == 0)
@@ -224,6 +228,7 @@ class Training(Engine):
     # -- into a view -------------------------------------------------------------------------------------------
 
     def release(self) -> None:
+        """Stop waiting for the transfers of snapshots, as a recovery begins."""
         self.state.stop_transfers()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
@@ -280,7 +285,7 @@ class Training(Engine):
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
             member.has_committed_step = True
-            if not is_newcomer and restored.step == member.step + 1:  # a loss came between the step and its commit
+            if not is_newcomer and restored.step == member.step + 1:  # a failure came just before its commit
                 result = StepResult(
                     number=restored.step,
                     loss=restored.loss,
@@ -306,6 +311,7 @@ class Training(Engine):
         self.state.wait_for_copies()
 
     def holders_of_state(self) -> list[list[str]]:
+        """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
         return (
             with_owners(self.member.world().members, self.state.layouts[0].pool.holders) if self.state.layouts else []
         )
@@ -315,6 +321,7 @@ class Training(Engine):
         return self.speeds.worker_to_relieve(self.member, self.batch)
 
     def note_relieved(self, rank: int) -> None:
+        """Note that a standby replaces the straggler of this rank."""
         self.speeds.relieve(rank)
 
     # -- the end -----------------------------------------------------------------------------------------------

@@ -96,6 +96,7 @@ class MicroBatches:
         return SampleIds((first_sample + index for index in indices), seed, first)
 
     def batch(self, ids: Sequence[int]) -> Batch:
+        """Return the inputs and targets of these samples; the last batch is cached."""
         if self._last_batch is None or not _same_samples(self._last_batch[0], ids):
             self._last_batch = (ids, self._load(ids))
         return self._last_batch[1]
@@ -124,7 +125,7 @@ class MicroBatches:
 
 
 def _same_samples(ids: Sequence[int], other: Sequence[int]) -> bool:
-    """Return whether both lists of ids name the same samples with the same random draws."""
+    """Return whether both lists name the same samples at the same position in the run, which seeds their loading."""
     return ids is other or (tuple(ids) == tuple(other) and getattr(ids, "first", 0) == getattr(other, "first", 0))
 
 
@@ -136,7 +137,7 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
     train = config.training
     streams = Streams(train.seed)
     source = MicroBatches(train, dataset)
-    source.batch(source.ids(1, 0))  # raises ConfigError when it cannot be made
+    source.batch(source.ids(1, 0))  # load the first micro-batch now, so that bad data is refused early
     stage = Stage(
         Layers(model, seed=train.seed, loss=loss),
         source,
@@ -224,7 +225,7 @@ class ScheduledOptions:
         self._excluded_options = excluded_options
         self._restart()
         total = getattr(self._scheduler, "total_steps", None)
-        if isinstance(total, int) and total + 1 < steps:
+        if isinstance(total, int) and total + 1 < steps:  # the scheduler doesn't step after the last step
             raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
         self.at(min(steps, STEPS_TRIED))
 
@@ -322,6 +323,7 @@ def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
     set_fields = settings.model_fields_set
     if not set_fields & {"warmup_steps", "schedule", "min_lr"}:
         return None
+    # What the user has not set must not change the optimizer's own rates.
     neutral: dict[str, Any] = {} if "warmup_steps" in set_fields else {"warmup_steps": 0}
     if not set_fields & {"schedule", "min_lr"}:
         neutral["schedule"] = Rates.CONSTANT
@@ -391,6 +393,7 @@ class WarmupCosine:
 
 
 def _named_schedule(config: Optimizer) -> ConfigSchedule:
+    """Return a function that makes the scheduler which `optimizer.scheduler` names, with its options."""
     kind = import_named("optimizer.scheduler", config.scheduler, ())
 
     def make_scheduler(optimizer: torch.optim.Optimizer) -> Any:

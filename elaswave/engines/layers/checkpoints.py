@@ -43,14 +43,14 @@ class ShardSaver:
         self._checkpoints = member.checkpoints
         self._state = state
         self._model = model
-        self._copy: ShardSlot | None = None
-        self._arriving: ArrivingShard | None = None
+        self._copy: ShardSlot | None = None  # the buffer from which the background thread writes
+        self._arriving: ArrivingShard | None = None  # a shard to be written once its copy to the host has ended
         if self._checkpoints.are_on:
             import_module("elaswave.state.checkpoint.tensors")  # takes a second, for which no step should wait
 
     @cached_property
     def _rates(self) -> str:
-        """The manifest's mark for a training whose learning rates come from the config; empty for all others."""
+        """The manifest's `rates`: a tag if the learning rates come from the config, not the optimizer; else empty."""
         return CONFIG_RATES if began_with_config_rates(self._member.config) else ""
 
     @property
@@ -174,6 +174,7 @@ class ShardSaver:
         self._checkpoints.start_writing(part.manifest.step, partial(write, part, shard.tensors))
 
     def _copy_of(self, shard: ShardSlot) -> ShardSlot:
+        """Copy a shard into a buffer that is reused from one checkpoint to the next, and return that buffer."""
         if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):
             self._copy = ShardSlot(shard.kinds, shard.num_elements)
         self._copy.raw.copy_(shard.raw)

@@ -63,6 +63,7 @@ class Agenda:
 
     @cached_property
     def transfers(self) -> tuple[Transfer, ...]:
+        """The messages between stages, in the order in which all members post them."""
         return () if self._table is None else transfer_order(self._table, self._tasks, self._costs, self._speeds)
 
 
@@ -138,6 +139,7 @@ class OpenStep:
 def operations_of(
     plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
 ) -> tuple[Operation, ...]:
+    """Return in order the forward and backward passes that one member of a plan runs for these tasks."""
     return Agenda(plan, tasks, member, parallelism, costs).operations
 
 
@@ -164,19 +166,21 @@ class LayersEngine(Engine):
         self.pacing = Pacing(config, self.governor)
         self.open_step = OpenStep(member.recorder.clock)
         self.background_thread = make_thread()
-        self._at_risk: tuple[int, ...] = ()
+        self._at_risk: tuple[int, ...] = ()  # members whose state is on one machine, as last warned of
 
     def identity(self) -> dict[str, str]:
+        """Return the settings that all members must share: config, data, optimizer and the parameters' shapes."""
         optimizer = {} if self.optimizer is None else self.optimizer.settings()
         settings = optimizer | shapes_identity(self.stage.layers.table.shapes())
         return job_identity(self.member.config, self.member.data_identity, settings)
 
     def prepare(self) -> None:
         """Set up the accelerator, if any, before this worker asks for a rank and others have to wait for it."""
-        if self.member.device_kind != str(device.CPU):  # raises Dismissed, which the next line would not
-            _ = self.member.device
+        if self.member.device_kind != str(device.CPU):  # reading `device_kind` raises Dismissed; `device` would not
+            _ = self.member.device  # the first read sets the device up
 
     def begin(self) -> None:
+        """Put the stage on this worker's device, tell the backend its peers, and take control of the device's clock."""
         self.stage.set_device(self.member.device)
         self.member.collective_backend.partners_in = partial(partners_in, self)
         self.governor.open(location_of(self.member.rank, self.member.device))
@@ -235,10 +239,12 @@ class LayersEngine(Engine):
         self.open_step.busy_s += seconds
 
     def set_tasks(self, tasks: tuple[Task, ...]) -> None:
+        """Set the micro-batches that the next attempt at a step computes, under the present plan."""
         member = self.member
         self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
     def agenda_for(self, tasks: tuple[Task, ...]) -> Agenda:
+        """Return this worker's passes and messages for some micro-batches, in order, under the present plan."""
         member = self.member
         return Agenda(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
@@ -322,6 +328,7 @@ class LayersEngine(Engine):
         return self.pacing.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
+        """Give all members the newest measured costs, and return whether the plan must be made again."""
         return self.pacing.share_newest(self.member, versions)
 
     def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
@@ -391,6 +398,7 @@ class LayersEngine(Engine):
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
 
     def _recovery_fields(self, restored: Restored) -> RecoveryFields:
+        """Return this worker's fields of the recovery event; "keeps" lists the ranks whose snapshots it holds."""
         view = self.member.view
         plan = self.plan
         assert view is not None
@@ -407,23 +415,30 @@ class LayersEngine(Engine):
     def wait_for_copies(self) -> None:
         """Wait until all snapshots are complete.
 
-        This also verifies a layout that was entered after the last step, which no vote has verified.
+        If the state was resharded after the last step, this also checks its digests, as the next step would have.
         """
         if self.migration.is_pending:
             self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
         self.shards.pool.finish()
 
     def holders_of_state(self) -> list[list[str]]:
+        """Return for each shard the ids of the workers that have it: its owner, and those with a snapshot."""
         return with_owners(self.plan.worker_ids, self.shards.pool.holders)
 
     def worker_to_relieve(self) -> str | None:
+        """Return the id of the straggler that a standby replaces now, if any."""
         return self.pacing.worker_to_relieve(self.member)
 
     def note_relieved(self, rank: int) -> None:
+        """Note that a standby replaces the straggler of this rank."""
         self.pacing.relieve(rank)
 
     def rebalance(self) -> str | None:
-        """Redistribute work if a member became slow or fast; without a recovery if only micro-batches move."""
+        """Redistribute work if a member has become slow or fast.
+
+        If only micro-batches move, the new plan holds at once. If layers move or NCCL needs new connections, this
+        returns the cause of the recovery that must follow; otherwise None.
+        """
         member = self.member
         before = self.plan
         plan = self.pacing.better_plan(member)
@@ -461,6 +476,7 @@ class LayersEngine(Engine):
         self.model_handle.hand_back()
 
     def dismiss(self) -> None:
+        """Note that the job has ended before this worker could take part, so that it has no weights."""
         self.model_handle.dismiss()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
@@ -499,6 +515,7 @@ def _describe_share(plan: Plan, member: int) -> RecoveryFields:
     layers = plan.layers[member]
     starts = [layer for layer in layers if layer - 1 not in layers]
     stops = [layer + 1 for layer in layers if layer + 1 not in layers]
+    # The stage of an idle member is -1.
     stage = next((number for number, members in enumerate(plan.stages) if member in members), -1)
     return {
         "stage": stage,

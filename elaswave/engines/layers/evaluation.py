@@ -75,6 +75,7 @@ def count_correct(output: Any, targets: Any) -> tuple[torch.Tensor, torch.Tensor
 
 
 def _are_class_scores(scores: Any, targets: Any) -> bool:
+    """Return whether `scores` has a row of several classes for each of the integer `targets`."""
     if not (isinstance(scores, torch.Tensor) and isinstance(targets, torch.Tensor)) or targets.is_floating_point():
         return False
     rows = scores.shape[:-1]
@@ -89,14 +90,15 @@ class Evaluation:
         self._member = engine.member
         self._sets = sets
         self._evaluated_step = -1
-        self._unconfirmed: deque[tuple[int, list[PendingMessage]]] = deque()  # with the tick of their receiver
+        # Outputs that were sent and are not yet acknowledged, each after the `tick_of` at which it is received.
+        self._unconfirmed: deque[tuple[int, list[PendingMessage]]] = deque()
 
     def run_if_due(self) -> bool:
         """Evaluate the last committed step if that is due and not yet done, and return whether it was. Collective."""
         member = self._member
         if not is_due(member.config, member.step):
             return False
-        if member.step in gather_json(member.world(), self._evaluated_step):  # a new worker doesn't know
+        if member.step in gather_json(member.world(), self._evaluated_step):  # ask all: a new worker can't know
             return False
         results = {name: self._evaluate(dataset) for name, dataset in self._sets.items()}
         if member.index == 0:
@@ -167,7 +169,8 @@ class Evaluation:
         member = self._member
         stage = self._engine.stage
         leg = task.legs[number]
-        member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # step times don't predict the work after a commit
+        # This counts as work after a commit, so that the watch for hangs doesn't hold it to a step's usual time.
+        member.liveness.note_point(member.step, StepPart.SNAPSHOT)
         x = self._receive(task, number - 1) if number else source.batch(ids)[0]
         output = stage.evaluate(ids, leg.start, leg.stop, x)
         if number + 1 < len(task.legs):

@@ -87,4 +87,5 @@ class UpdateExchange:
         self._carrier.order(world, groups, self._engine.stage.device, lambda via: via(world).shift(sends, receives))
 
     def confirm(self) -> None:
+        """Wait for the queued transfers, and raise PeerLost if one may have failed."""
         self._carrier.confirm(self._world)

@@ -60,6 +60,7 @@ def _transformer_layers(config: Config) -> list[LayerMemory]:
     hidden = tokens * row
     logits = tokens * model.vocabulary * weight_bytes(config)
     embedding = LayerMemory(output=hidden, gradients=(model.vocabulary + model.sequence_length) * row)
+    # A block's scratch memory is the size of its largest matrix, (4 * width, width).
     block = LayerMemory(saved=BLOCK_ACTIVATIONS * hidden, output=hidden, scratch=4 * model.width * row)
     head = LayerMemory(saved=2 * hidden, output=logits, scratch=model.vocabulary * row)
     return [embedding, *[block] * model.layers, head]

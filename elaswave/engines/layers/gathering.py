@@ -30,6 +30,7 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
     pieces = dict(shards.layout.pieces(shards.index))
     weights = stage.weights
     master = state.tensors[MASTER]
+    # A bucket that only this worker holds needs no gather: its weights can be a view of the master weights.
     complete_on_host = {
         key: master[slice(*pieces[number][0])]
         for number, key, group in buckets
@@ -110,6 +111,7 @@ def _gather_on_host(
     all_blocks = blocks(spans, size)
     own_blocks = blocks([own_ranges], size)
     for index, block in enumerate(all_blocks):
+        # Before each block is gathered, this worker's part of it must have arrived from the device.
         own_part = own_blocks[index][0] if index < len(own_blocks) else []
         if (
             own_part

@@ -100,10 +100,11 @@ class Governor:
         self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
         self._num_requests = 0  # for the present plan
-        self._offer: list[int] = []
-        self._offers: tuple[AvailableClocks, ...] = ()
-        self._cores: Sequence[int] = ()
+        self._offer: list[int] = []  # this device's nominal clock, then all that it can be set to
+        self._offers: tuple[AvailableClocks, ...] = ()  # the same of every member
+        self._cores: Sequence[int] = ()  # the CPU affinity to restore at the end
         self._thread = ThreadPoolExecutor(1, "clocks")
+        # gives all members' chosen clocks, and the MHz applied here
         self._request: Future[tuple[Clocks, int]] | None = None
         self._mhz = 0
 
@@ -149,7 +150,7 @@ class Governor:
         self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
 
     def applied_mhz(self) -> int:
-        """Return the clock that this worker's device applied after the last choice, to report to all; or `NOT_YET`."""
+        """Return the clock that this worker's device has applied, or `NOT_YET` while the request is still running."""
         return self._request.result()[1] if self._request is not None and self._request.done() else NOT_YET
 
     def compare_applied(self, applied: Sequence[int], step: int) -> None:
@@ -163,6 +164,7 @@ class Governor:
         self._index_in_chosen = self._member_index
         asked = self.chosen
         self._num_requests += 1
+        # Give up after more requests than there are members.
         self.is_settled = tuple(applied) == asked.mhz or self._num_requests > len(applied)
         self._recorder.emit(
             ClocksApplied,

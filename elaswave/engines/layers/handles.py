@@ -80,7 +80,7 @@ class ModelHandle:
         """Build the stage for a model and its data set; `Job.pipeline` describes the arguments."""
         member = engine.member
         training = engine.member.config.training
-        if member.stay is not None:
+        if member.stay is not None:  # this process has had an earlier training
             why = "only the first training of a script can have layers; start this one with a command of its own"
             raise ConfigError("job.pipeline", f"training {member.training_index + 1}", why)
         self.description: Mapping[str, Any] = {}  # for checkpoints, see `LoadedLM.description`
@@ -93,7 +93,7 @@ class ModelHandle:
         self._engine = engine
         self.stage = build_stage(member.config, model, samples, loss)
         self.hands_back = True
-        self._collected: tuple[int, torch.Tensor] | None = None
+        self._collected: tuple[int, torch.Tensor] | None = None  # a step, and all weights after it; see `collect`
         self._replica: Replica | None = None
         self._is_dismissed = False
         self._evaluation: Evaluation | None = None
@@ -124,7 +124,7 @@ class ModelHandle:
         self._check_weights()
         self.stage.drop_passes()
         if self._evaluation is not None and self._evaluation.run_if_due():
-            step.begin(self.stage)  # that time is not the step's
+            step.begin(self.stage)  # restart the step's timer after the evaluation
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
         step.sends_through_host = choose_transport(engine)
         engine.rechecks.before_step()
@@ -166,7 +166,7 @@ class ModelHandle:
     def hand_back(self) -> None:
         """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
         if self._evaluation is not None:
-            self._evaluation.run_if_due()  # no further step will
+            self._evaluation.run_if_due()  # usually the next step does this, but there is none
         if self.hands_back:
             self.collect()
             if self.stage.layers.listed.modules:
@@ -302,11 +302,12 @@ class OptimizerHandle:
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
         elementwise, state_schema = schema.discover_unfused(make, chosen_groups.options)
-        if elementwise is not make and engine.member.starts_as_main:
+        if elementwise is not make and engine.member.starts_as_main:  # a fused optimizer was replaced
             log.info("the optimizer runs with fused=False, as fused kernels round by an element's place in its shard")
         make = elementwise
         options = self._options(make, chosen_groups, state_schema, schedule or schedule_for_script_optimizer(config))
         self.rule = UpdateRule(make=make, groups=chosen_groups, schema=state_schema, options=options)
+        # An optimizer such as EWC says by `measures` in which steps it needs squared per-sample gradients.
         self.measures = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
         if self.measures is not None:
             check_squares(config)
@@ -387,8 +388,10 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
         (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
     ]
     originals = [module for modules in layers.listed.originals.values() for module in modules]
+    # Parameters of the script's modules that the job doesn't train are left out.
     constants = {id(parameter) for module in originals for parameter in module.parameters()} - index_of.keys()
     parameters = [(number, parameter) for number, parameter in parameters if id(parameter) not in constants]
+    # the optimizer may be of the handle's parameters
     if any(id(parameter) not in index_of for _, parameter in parameters):
         index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
     numbers: list[int | None] = [None] * len(table.parameters)

@@ -123,14 +123,14 @@ class Migration:
         self._has_arrived = False
         self._tasks = TaskQueue(thread)
         self._to_copy = list[Task]()
-        self._prefault_queue = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
+        self._prefault_queue = TaskQueue(thread)  # touches new pages; separate, as the shard needn't wait for that
         self._to_prefault = shards.prefault_tasks()
 
     def progress(self) -> None:
         """Start the transfer, or handle what has arrived; doesn't wait.
 
-        Work without messages starts only at the second call, when all members compute: until a pipeline is full, every
-        delay delays all. But a step may have few calls, so each one starts all that can start.
+        Background copying starts only at the second call, when all members compute: while the pipeline fills, a delay
+        on one worker holds up all.
         """
         if not self._has_begun:
             self._begin()
@@ -197,11 +197,13 @@ class Migration:
         self._to_prefault = []
 
     def _pack(self) -> None:
+        """Copy the parts that other workers need into their send buffers."""
         assert self._shard_remap is not None
         self._shard_remap.pack()
         self._is_packed = True
 
     def _send(self) -> None:
+        """Send the packed parts once; do nothing while they are still being packed."""
         assert self._shard_remap is not None
         if self._is_packed and not self._is_sent:
             self._is_sent = True

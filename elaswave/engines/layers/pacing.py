@@ -38,6 +38,7 @@ class Pacing(Speeds):
         self.present_plan = EMPTY_PLAN
         self._news = PlanNews()
         self._stage: Stage | None = None
+        # a plan whose clocks are to be chosen, and this worker's index
         self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
 
@@ -74,7 +75,7 @@ class Pacing(Speeds):
         """Announce a new plan, and add the members' reports from a step's commit, if any, to the agreed costs."""
         self._news.note_step(member, step, self.present_plan)
         self.standby = None
-        if not rows or not rows[0]:
+        if not rows or not rows[0]:  # no times were due in this step
             return
         reports = [
             _cost_report(worker_id, layers, row[SPARES_WORDS:])
@@ -105,7 +106,7 @@ class Pacing(Speeds):
         return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
-        """Return the version of the cost model as `Speeds.version` does, followed by the device memory known here."""
+        """Return numbers by which members find the newest measured costs, followed by the device memory known here."""
         return [*super().version(), self._memory]
 
     def share_newest(self, member: Member, rows: Sequence[Sequence[int]]) -> bool:
@@ -127,7 +128,7 @@ class Pacing(Speeds):
             return None
         if self._config.planner.policy is not PolicyName.ELASWAVE:
             return None
-        considered = self.agreed.considered
+        considered = self.agreed.considered  # the slowdowns at the last such decision
         current = slowdowns(self.agreed)
         profile = self.profile()
         costs = self.costs
@@ -193,6 +194,7 @@ def _report_speed_change(
     rank = member.view.rank_of(worker_id)
     if rank is None:
         return
+    # Both lists get the worker's figure in the present plan, and then in the new one.
     counts = []
     layers = []
     for plan in (present, new_plan or present):

@@ -18,14 +18,14 @@ class PlanNews:
     def __init__(self) -> None:
         self._plan = EMPTY_PLAN
         self._ranks: Sequence[int] = ()
-        self._has_changed_in_view = False
+        self._has_changed_in_view = False  # the plan has changed while the workers stayed the same
 
     def note_step(self, member: Member, step: int, plan: Plan) -> None:
         """Announce the plan if this is its first step; repeat the event of a plan that changed within its view."""
         if plan is not self._plan:
             self._announce(member, step, plan)
         elif self._has_changed_in_view and step % REPEAT_STEPS == 0 and member.index == 0:
-            # of a long run, `top` reads only the end and what is near a change of members
+            # `elaswave top` reads only a long run's end and its changes of members, and would miss this plan.
             member.recorder.emit(Replanned, step=step, epoch=plan.epoch, shares=shares_of(plan, self._ranks))
 
     def _announce(self, member: Member, step: int, plan: Plan) -> None:

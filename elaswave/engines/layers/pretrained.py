@@ -46,6 +46,7 @@ def is_of_transformers(model: object) -> bool:
 
 
 def _is_instance(model: object, package: str, kind: str) -> bool:
+    """Return whether a model is of a package's class named `kind`, without importing that package."""
     return package in sys.modules and isinstance(model, getattr(sys.modules[package], kind))
 
 
@@ -73,6 +74,7 @@ class LoadedLM:
         if outside := [name for name, parameter in model.named_parameters() if parameter not in inside]:
             raise model_error(model, f"{outside[0]} belongs to no layer; use adapters inside the layers, such as LoRA")
         tokens = torch.arange(2 * PROBE_TOKENS).view(2, -1) % self._model.config.get_text_config().vocab_size
+        # masks one token, as padding does
         probe = {"input_ids": tokens, "attention_mask": (tokens.cumsum(1) > 0).long()}
         # The model's first call installs the hooks that record its routers. The layers must be cut afterwards, or each
         # of their copies would install more.

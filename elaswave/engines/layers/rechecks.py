@@ -52,6 +52,7 @@ class AllMembers:
         return tuple(self.group.members)
 
     def gather(self, activity: str, value: Any) -> list[Any]:
+        """Gather a JSON value from every member. `activity` is unused: only a script's own loop compares it."""
         return gather_json(self.group, value)
 
 
@@ -68,16 +69,16 @@ class LayersRechecks:
         self._members = AllMembers(engine.member)
         self.referee = Referee(engine.member)
         self.num_compared = 0
-        self._version = NEWCOMER  # of the rulings that this worker knows; it grows with each change
-        self._standings: Sequence[Any] = ()  # of all members, in a recovery
-        self._last_digest: int | None = None  # of the state, if no recovery has followed its commit
+        self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
+        self._standings: Sequence[Any] = ()  # each member's version and decisions, in a recovery
+        self._last_digest: int | None = None  # the last committed state's digest; None after a recovery
         self._audits_sums = False
 
     @cached_property
     def is_on(self) -> bool:
-        """Whether this job takes part in the checks.
+        """Whether this job checks for wrong results by computing again, which needs exact numerics.
 
-        It stays true when a ruling stops the checks, so that new workers learn of that ruling.
+        It stays true if the referee stops the checks later, so that new workers learn of that decision.
         """
         return self._member.is_exact and self.referee.checks_newcomers
 
@@ -92,20 +93,20 @@ class LayersRechecks:
     # -- a recovery --------------------------------------------------------------------------------------------
 
     def standing(self) -> list[Any]:
-        """Return the referee's rulings on wrong results that this worker knows, with their version, for a recovery.
+        """Return what this worker knows of the referee's decisions on wrong results, as [version, decisions].
 
-        They travel with the survey, so that a failure costs no further message.
+        A recovery sends this with its other reports, so it costs no further message.
         """
         return [self._version, self.referee.rulings_so_far()]
 
     def note_standings(self, standings: Sequence[Any]) -> None:
-        """Store every member's `standing`, from which `after_recovery` takes the newest rulings."""
+        """Store each member's [version, decisions] on wrong results; `after_recovery` adopts the newest."""
         self._standings = standings
 
     def after_recovery(self, digest: int) -> None:
-        """Give all members the newest rulings after a recovery; `digest` is that of the restored state.
+        """Give all members the referee's newest decisions on wrong results; `digest` is the restored state's.
 
-        Members may keep sums of the open step, so that step isn't checked.
+        The next step's batches aren't checked, as members may still have gradient sums of it.
         """
         self._last_digest = None
         self._audits_sums = False
@@ -115,11 +116,11 @@ class LayersRechecks:
         versions = [version for version, _ in self._standings]
         newest = max(versions)
         source = versions.index(newest)
-        if newest == NEWCOMER:
+        if newest == NEWCOMER:  # all workers are new: the training begins
             referee.begin_training(lambda: digest)
         else:
             referee.adopt_rulings(self._standings[source][1])
-        if min(versions) == NEWCOMER != newest:
+        if min(versions) == NEWCOMER != newest:  # new workers join older ones
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)
             if self._version == NEWCOMER:
@@ -132,7 +133,8 @@ class LayersRechecks:
     def before_step(self) -> None:
         """Run the checks that are due before a step, and decide whether its reduction is audited.
 
-        The gradient sums are left empty. Raises as `Referee.enforce` does.
+        The gradient sums are left empty. Raises as `Referee.enforce` does. `referee.share` is the fraction of the work
+        that is checked.
         """
         digest = self._last_digest
         self._last_digest = None
@@ -163,10 +165,10 @@ class LayersRechecks:
             return None
         is_forced = step in referee.docket.forced_steps
         num_batches = member.config.micro_batches
-        if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # spares most steps what follows
+        if not (is_forced or is_drawn(seed, step, referee.share * num_batches)):  # a cheap first test
             return None
         tasks = self._task_of_each_team()
-        num_rounds = 2 if len(tasks) == 1 else 1
+        num_rounds = 2 if len(tasks) == 1 else 1  # a single pipeline is compared with itself
         depth = max(len({leg.member for leg in task.legs}) for task in tasks)
         # One micro-batch takes as long as `depth` of them in a full pipeline, and `share` is to bound the time.
         chance = chance_of_check(referee.share / (depth * num_rounds), num_batches, len(tasks))
@@ -265,9 +267,9 @@ class LayersRechecks:
         return SumAudit(self._member.size, self._member.mesh.read) if is_audited else None
 
     def rejects_sums(self, audit: SumAudit | None) -> bool:
-        """Compare the audits of all members, and return whether the reduction must be done again.
+        """Compare the members' digests of a gradient reduction, and return whether it was wrong and must be redone.
 
-        Raises as `Referee.enforce` does.
+        Without an `audit` nothing is checked. Raises as `Referee.enforce` does.
         """
         if audit is None:
             return False
@@ -280,11 +282,10 @@ class LayersRechecks:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def review_copies(self) -> None:
-        """Find out whether a shard's owner computed a wrong step, as some snapshots differ from the announced digests.
+        """Find out whether a shard's owner has stepped its optimizer wrongly, as snapshots differ from its digest.
 
-        Raises as `Referee.enforce` does.
-
-        If an owner is outvoted and leaves, the recovery that follows takes the state of its holders for the right one.
+        The holders of the snapshots have repeated that step. If they outvote the owner, the recovery takes their state
+        for the right one. Raises as `Referee.enforce` does.
         """
         member = self._member
         snapshot = member.config.snapshot
@@ -306,7 +307,8 @@ class LayersRechecks:
         announced[owner] = right_digest
         verdict = Verdict(Cause.PROCESSOR, (shards.owners[owner],))
         finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="its shard")
-        chance = 1 / (snapshot.scrub_steps + 1)  # never 1, as the wrong step has been committed
+        # The chance that a wrong step is caught at once: below 1, as this one was committed before it was found.
+        chance = 1 / (snapshot.scrub_steps + 1)
         ruling = self.referee.rule_on(self._members, finding, chance, steps_repeat=True)
         shards.record_digests(step, announced)
         self._enforce(ruling)

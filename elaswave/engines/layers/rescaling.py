@@ -45,6 +45,7 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
     member = engine.member
     open_step = engine.open_step
     largest = engine.stage.gradients.largest_magnitudes
+    # A "top" is the exponent of the power of two just above a parameter's largest gradient.
     own_tops = [scales.top_of(largest.get(index, 0.0)) for index in range(_num_parameters(engine))]
     tops = [max(column) for column in zip(*gather_rows(member.world(), own_tops), strict=True)]
     bound = scales.bound_of(member.config.micro_batches)
@@ -106,10 +107,12 @@ def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
 
 
 def _sums_squares(engine: "LayersEngine") -> bool:
+    """Return whether the uncommitted step sums squared gradients, as EWC needs, in place of gradients."""
     return engine.stage.sums_squares(engine.member.step + 1)
 
 
 def _exponents(engine: "LayersEngine") -> scales.Exponents:
+    """Return the exponents of the fixed-point scales with which the uncommitted step sums, by parameter."""
     return engine.open_step.scales.of(squared=_sums_squares(engine))
 
 

@@ -248,7 +248,7 @@ def _origin_of_new_job(engine: "LayersEngine", number: int, lost: LostState, sur
 def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
     """Return the initial values of this worker's shard in float32, building one layer at a time."""
     pieces = list[torch.Tensor]()
-    impressions = list[int]()
+    impressions = list[int]()  # a fingerprint of each unit's values, which members compare
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
         wanted = intersect(ranges, [(start, stop)])
         values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
@@ -285,7 +285,7 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
 
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> dict[int, ShardDigests]:
-    """Return the digests of the shards that this worker reports for (`Origin.servers`), by shard."""
+    """Digest the shards of the state to restore that this worker was chosen to verify; return them by shard."""
     return {
         shard: digest_part(origin.parts[shard], stage.layers.table.unit_bounds, stage.weights.dtype)
         for shard, server in enumerate(origin.servers)
@@ -339,6 +339,7 @@ class Restored:
 
 
 def _planned_layout(engine: "LayersEngine") -> Layout:
+    """Return which elements of the optimizer state each member owns under the present plan."""
     buckets = [(bucket.units, bucket.members) for bucket in engine.plan.buckets]
     return layout_of(engine.member.config, engine.stage, buckets, len(engine.plan.worker_ids))
 

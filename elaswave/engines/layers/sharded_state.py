@@ -55,6 +55,7 @@ def digest_before_and_after(
     digests = Digests(read)
     starts = [start for start, _ in bounds]
     digests.add("before", ranges, before)
+    # If the weights are computed with in the master's dtype, their digests by unit also serve for the state's.
     non_weights = {name: tensor for name, tensor in after.items() if name != MASTER or dtype is not tensor.dtype}
     digests.add("after", ranges, non_weights)
     weights = after[MASTER].to(dtype)
@@ -73,6 +74,7 @@ def digest_before_and_after(
 
 
 def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> ShardDigests:
+    """Return the digests of a shard: of its whole state, and of its weights in `dtype` for each unit in `bounds`."""
     return digest_before_and_after(part.ranges, {}, part.tensors, bounds, dtype)[1]
 
 
@@ -112,11 +114,13 @@ class LocalShards:
         return self.pool.offers(self.optimizer.versions) if self.is_proved else ()
 
     def state(self, shard: int, version: int) -> ShardSlot:
+        """Return a shard as of step `version`: this worker's own, or its snapshot of another worker's."""
         if shard == self.index:
             return self.optimizer.state(version)
         return self.pool.copies[shard].state(version)
 
     def part(self, shard: int, version: int) -> Part:
+        """Return a shard as of step `version` with its ranges in the whole state, as the source of a transfer."""
         return Part(ranges=self.layout.ranges(shard), tensors=self.state(shard, version).tensors)
 
     def digest(self, shard: int, version: int) -> int:
@@ -263,8 +267,8 @@ class ShardedState:
         self._current: LocalShards | None = None
         self._previous: LocalShards | None = None
         self._migration: Migration | None = None
-        self._digest = 0
-        self._damaged_steps: list[int] = []
+        self._digest = 0  # the digest that the state must have when it has arrived in the current layout
+        self._damaged_steps: list[int] = []  # the last damaged step, once for each time that it was
 
     @property
     def has_layout(self) -> bool:

@@ -58,7 +58,7 @@ class LayersStep:
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine
-        self._accepted: AcceptedStep | None = None
+        self._accepted: AcceptedStep | None = None  # the step's loss, norm and rates, once the vote has passed
         self._gradient: torch.Tensor | None = None  # this member's shard of the sum
         self._gradient_scale = 1.0
         self._new_digests: ShardDigests | None = None
@@ -240,9 +240,9 @@ def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares
 def _reduce_audited(
     engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via
 ) -> tuple[torch.Tensor, SumAudit | None]:
-    """Reduce this member's shard of the gradient, and return it with the audit of the reduction, if any.
+    """Reduce this member's shard of the gradient; return it with the digests that check the sums, if any.
 
-    Few steps are audited; in those, each try has an audit of its own.
+    Only a few steps get such a check (audit). For `other_sums`, see `_reduce_shard`.
     """
     audit = engine.rechecks.new_audit()
     return _reduce_shard(engine, other_sums, via, audit), audit
@@ -292,6 +292,7 @@ def _reduce_shard(
                 if is_float:
                     spread(sums, ranges, shard)
                 else:
+                    # by default one range with exponent 0
                     to_float(sums, ranges, shard, shard_scales or [(0, len(shard), 0)])
     return shard
 

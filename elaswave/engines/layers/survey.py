@@ -70,8 +70,8 @@ def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport])
 def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]) -> None:
     """Check that all members that built a layer from its LayerSpec got the same values.
 
-    `impressions` has two words per unit. Small rounding differences between kinds of processors are allowed, as each
-    element is taken from one member only.
+    `impressions` has two integers per unit, a fingerprint of its values. Small rounding differences between kinds of
+    processors are allowed, as each element is taken from one member only.
     """
     if group.size == 1:
         return
@@ -87,7 +87,7 @@ def load_buffers(layers: Layers, group: Group, folder: Path) -> bool:
     from elaswave.state.checkpoint import export, tensors
 
     buffers = layers.listed.buffers()
-    if not buffers or export.newest(folder) is not None:
+    if not buffers or export.newest(folder) is not None:  # none are read from a universal checkpoint of DeepSpeed
         return False
     if not read_once(group, lambda: tensors.read_buffers(folder, buffers)):
         return False
@@ -211,6 +211,7 @@ def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, 
         "who computes what": _short_digest((plan.tasks, plan.speeds)),
         "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
         f"the samples of step {step}": samples,
+        # an arbitrary dropout mask, as a sample of the random numbers
         f"the random draws of step {step}": _short_digest(streams.mask(0, 0, (1, 256), 0.5).tolist()),
         **{
             f"the digest of step {version}": combine(digests)

@@ -133,6 +133,7 @@ class _Sections:
     """The int64 values of a vote, zeros by default, with a view of each section."""
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
+        """Split `values`, or new zeros, into the vote's sections; the first five have one entry per micro-batch."""
         lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
         lengths += [size.num_row_words, size.num_experts, size.num_shards]
@@ -167,6 +168,7 @@ def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
     rows = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
     span_ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
     np.add.at(sections.layers_by_micro_batch, span_ids, stops - starts)
+    # Count the spans that cover each layer: +1 where one starts, -1 where it stops, then a running sum.
     edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
     sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
     sections.limbs[:] = ballot.limbs
@@ -230,7 +232,7 @@ def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     counts = np.zeros(num_rows + -num_rows % ROWS_PER_WORD, np.uint16)
     for index, rows in stage.gradients.renormalized_rows.items():
         counts[slice(*bounds[index])] = rows.numpy()
-    return counts.view(np.int64)
+    return counts.view(np.int64)  # four 16-bit counters in each integer, which the vote sums
 
 
 def encode_expert_loads(stage: Stage) -> np.ndarray:

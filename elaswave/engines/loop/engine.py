@@ -43,7 +43,7 @@ class ReplicatedEngine(LoopEngine):
         loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
         self._holders: list[Holders] = []
         self._weight_digests: WeightDigests | None = None
-        self._digesting_ids: tuple[str, ...] = ()
+        self._digesting_ids: tuple[str, ...] = ()  # the workers for which `_weight_digests` was made
         if member.config.training.numerics is Numerics.EXACT:
             self.saves_memory += ". Or use --training.numerics=compact, which saves 4 bytes per parameter"
 
@@ -84,6 +84,7 @@ class ReplicatedEngine(LoopEngine):
             loop.gradients.is_determinism_checked = False
 
         def share() -> None:
+            # No value is sent: the gather raises if the workers describe their activity differently.
             workers.gather(
                 f"begins training loop {loop.status.index + 1}, with {num_kept} kept objects and data {data}", None
             )
@@ -145,7 +146,7 @@ class ReplicatedEngine(LoopEngine):
         if self._weight_digests is None or self._digesting_ids != loop.workers.ids:
             self._weight_digests = WeightDigests(loop.workers.read)
             self._digesting_ids = loop.workers.ids
-        step = member.step + 1
+        step = member.step + 1  # the present step, which is not yet committed
         is_stored = member.checkpoints.is_due(step) or member.checkpoints.is_due(step - 1)
         reads_all = is_stored or not member.is_exact or step >= loop.epochs.last_step
         return self._weight_digests.start(loop.kept.module_parameters(), step, reads_all=reads_all)
@@ -153,9 +154,11 @@ class ReplicatedEngine(LoopEngine):
     # -- members come and go -----------------------------------------------------------------------------------
 
     def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
+        """Return those of the workers that may take part in the steps."""
         return self.loop.ranks.admissible(worker_ids)
 
     def patience_for_standby_s(self) -> float:
+        """Return how many seconds the survivors of a failure wait for a standby before they go on without it."""
         return STANDBY_SHARE * self.member.timings.step_s
 
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
@@ -174,7 +177,7 @@ class ReplicatedEngine(LoopEngine):
         return complete_all if completions else None
 
     def after_evaluation(self) -> None:
-        """Replace lost holders of optimizer state, as evaluations may take long, and may be many."""
+        """Restore the copies of optimizer state that failed workers held, as the next step may be far off."""
         workers = self.loop.workers
         if self._holders and (complete := workers.run_together(lambda: self.hand_over(workers.ids))) is not None:
             complete()

@@ -37,6 +37,7 @@ def assign(costs: Sequence[int], ids: Sequence[str], num_holders: int, domains: 
         others = by_load[num_holders:]
         if len(chosen) > 1 and len({domain_of[worker] for worker in chosen}) == 1:
             elsewhere = [worker for worker in others if domain_of[worker] != domain_of[chosen[0]]]
+            # swap the last holder for one in another domain, if there is any
             chosen[-1:] = elsewhere[:1] or chosen[-1:]
         table[number] = tuple(chosen)
         for worker in table[number]:
@@ -72,7 +73,7 @@ class Holders:
 
     def _assign(self, parameters: Sequence[nn.Parameter], ids: Sequence[str]) -> Table:
         """Choose the holders of these parameters among the workers `ids`, balancing the estimated cost of a step."""
-        # some optimizers multiply matrices with themselves
+        # A matrix costs more than its size, as some optimizers multiply it with itself.
         costs = [parameter.numel() * (min(parameter.shape) if parameter.dim() == 2 else 1) for parameter in parameters]
         return assign(costs, ids, self._num_holders, self._workers.domains_of(ids))
 

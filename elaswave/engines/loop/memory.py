@@ -27,7 +27,7 @@ def check_fit(
     trained = [parameter for parameter in parameters if parameter.requires_grad]
     used = {parameter.device for parameter in trained}
     if len(used) != 1 or any(parameter.dtype in (torch.float64, torch.complex128) for parameter in trained):
-        return  # the host has the sums
+        return  # the sums are then in host memory
     (device,) = used
     available = devices.memory(device).total_bytes
     if not available:
@@ -39,7 +39,7 @@ def check_fit(
     def needed(kind: Numerics) -> int:
         return fixed + elements * dtype_of_sums(kind, device).itemsize
 
-    if needed(numerics) + elements * STATE_BYTES_MAX <= available:
+    if needed(numerics) + elements * STATE_BYTES_MAX <= available:  # fits with any optimizer
         return
     fixed += sum(_state_to_come(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups)
     if needed(numerics) <= available:

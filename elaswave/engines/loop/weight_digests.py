@@ -43,7 +43,7 @@ def _slices_of(names: tuple[str, ...], forms: tuple[Form, ...], numbers: range) 
 
 
 def _stamps_of(weights: Weights) -> dict[str, Hashable]:
-    """Return a stamp for each weight, which changes with every write that torch counts, and with other memory."""
+    """Return each weight's address, version counter, shape and dtype, which reveal all changes that torch tracks."""
     details = map(attrgetter("_version", "shape", "dtype"), weights.values())
     return dict(zip(weights, zip(map(torch.Tensor.data_ptr, weights.values()), details, strict=True), strict=True))
 
@@ -57,10 +57,10 @@ class WeightDigests:
     def __init__(self, read: Read) -> None:
         self._read = read
         self._slices: SliceDigests = {}
-        self._stamps = dict[str, Hashable]()
-        self._changing = set[str]()  # names of frozen weights that have changed under the same stamp
-        self._are_steady = False  # all have been the same after two steps
-        self._complete_step = 0  # after which all slices were read last
+        self._stamps = dict[str, Hashable]()  # each frozen weight's address and version at the last full read
+        self._changing = set[str]()  # names of frozen weights that have changed unnoticed by torch
+        self._are_steady = False  # no stamp has changed between the last two full reads
+        self._complete_step = 0  # the step of the last full read
 
     def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
         """Start to digest the weights after a step, so that workers can compare them; return the `Digests`.
@@ -104,8 +104,8 @@ class WeightDigests:
     def _read_all(self, frozen: Weights, stamps: dict[str, Hashable], step: int) -> None:
         """Read the frozen weights completely, and remember the digests of their slices for the following steps.
 
-        A weight that has changed although its stamp (see `_stamps_of`) has not no longer counts as frozen. A warning
-        tells if the change may have gone unnoticed in earlier steps.
+        A weight no longer counts as frozen if its bytes have changed while its stamp (address and version counter) is
+        the same. A warning tells if the change may have gone unnoticed in earlier steps.
         """
         slices = self._digests_of(frozen, range(NUM_SLICES)) if frozen else {}
         unwritten = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}

@@ -76,28 +76,29 @@ class RunAhead:
         self.pending: PendingStep | None = None
         self.must_wait = False
         self._recomputation: Recomputation | None = None
-        self._expected_agreements = 0  # if the script calls nothing that needs one
-        self._num_passed = 0  # collectives of this step
-        self._num_in_batch = 0
-        self._num_per_batch = 0
+        self._expected_agreements = 0  # the workers' count of votes, if the step has only the one on its batches
+        self._num_passed = 0  # collectives so far in this step
+        self._num_in_batch = 0  # collectives so far in this batch
+        self._num_per_batch = 0  # collectives of the previous batch
         self._notices = Notices()
 
     # -- the step that is to be pending --------------------------------------------------------------------------
 
     def before_step(self) -> None:
+        """Reset the counts of votes and collectives for a new step."""
         self.must_wait = False
         self._expected_agreements = self._loop.workers.agreements
         self._num_passed = 0
 
     def note_vote(self) -> None:
-        """Expect one more agreement in this step: the vote on its batches, which doesn't rule out running ahead."""
+        """Note the workers' regular vote on a step's batches; any other vote makes the step wait for its snapshot."""
         self._expected_agreements += 1
 
     def is_possible_after(self, step: Step) -> bool:
-        """Return whether the script may run ahead of this step's snapshot, as far as this worker knows.
+        """Return whether the next step may begin before this step's snapshot is copied, as far as this worker knows.
 
-        Evaluations, files and the work of `job.on_main` rule that out; they are noticed because each needs an
-        agreement.
+        A failure would then repeat this step, so it must have no evaluation, file or work of `job.on_main`. Each of
+        these takes a vote among the workers, which `agreements` counts.
         """
         loop = self._loop
         if self._member.device == CPU or not loop.may_run_ahead or not loop.script.can_repeat_steps():
@@ -112,9 +113,10 @@ class RunAhead:
         return not loop.inspector.has_iterators_around_steps()
 
     def note_step(self, step: Step) -> None:
-        """Note a committed step, which is pending if its snapshot is in transit.
+        """Note a committed step: it is pending while its snapshot is still being copied, and final otherwise.
 
-        Otherwise the step counts, and so do all before it.
+        If the step was computed again after a failure, this also gives the script's variables back the values that they
+        had before, and warns if the weights differ from the first time.
         """
         loop = self._loop
         digest = self._snapshots.newest.weights_digest
@@ -148,7 +150,8 @@ class RunAhead:
     def after_collective(self) -> None:
         """Queue the chunks of the snapshot that are due, after all workers have queued a collective of their batches.
 
-        A chunk that went before the collective would hold it up.
+        A chunk that went before the collective would hold it up. None is queued while a check may record the batch's
+        operations, as it would record the copies, too.
         """
         loop = self._loop
         rounds = self._engine.rounds
@@ -156,9 +159,7 @@ class RunAhead:
             return
         self._num_in_batch += 1
         transit = self._snapshots.transit
-        may_be_recorded = rounds.is_recheck or (
-            loop.must_check_determinism and loop.gradients.is_noisy
-        )  # with our operations
+        may_be_recorded = rounds.is_recheck or (loop.must_check_determinism and loop.gradients.is_noisy)
         if transit is None or may_be_recorded:
             return
         self._num_passed += 1
@@ -182,9 +183,9 @@ class RunAhead:
         return [] if transit is None else transit.pending_reads()
 
     def learn(self, reports: Sequence[bool]) -> None:
-        """End the transit, and let the pending step count if its snapshot is intact on all workers.
+        """End the snapshot's transfer, and make the pending step final if the snapshot is intact on all workers.
 
-        `reports`: what `Snapshots.note_arrival` has returned on each worker.
+        `reports` say for each worker whether it is intact there; see `Snapshots.note_arrival`.
         """
         if self._snapshots.transit is None:
             return
@@ -195,7 +196,7 @@ class RunAhead:
             worker_log.info(CHANGED_EARLY.format(step=self._member.step + 1))
 
     def wait(self) -> None:
-        """Wait until the pending step counts, as something other than batches follows. Collective; raises PeerLost."""
+        """Wait for the pending step's snapshot, and make that step final. Collective; raises PeerLost."""
         if self._snapshots.transit is not None:
             self.learn(self._loop.workers.gather("waits for its snapshot", self._snapshots.await_arrival()))
         if self.pending is not None:  # the script has changed its tensors, and then left its loop
@@ -205,7 +206,11 @@ class RunAhead:
     # -- a recovery ----------------------------------------------------------------------------------------------
 
     def report(self) -> dict[str, Any]:
-        """Return this worker's report for `after_restoring`. `has_left`: the script won't repeat the pending step."""
+        """Return what the other workers need to know of the pending step in a recovery; see `after_restoring`.
+
+        "computed" is the number and weights digest of a step that has run but has no snapshot yet, or None. "has_left"
+        says that the script has left its loop, and so can't repeat that step.
+        """
         loop = self._loop
         pending = self.pending
         takes_steps = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_between_steps

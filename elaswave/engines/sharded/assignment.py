@@ -44,6 +44,7 @@ class RoundAssignment(BatchAssignment):
 
     @property
     def _round_size(self) -> int:
+        """The number of different batches that all workers together compute in a round."""
         return len(self._workers.ids) // self._sharers
 
     @property
@@ -56,6 +57,7 @@ class RoundAssignment(BatchAssignment):
         A worker without a batch in a round repeats one that doesn't count, as the others need its shards.
         """
         size = len(self.all_batches)
+        # A model-parallel group takes `batches_at_once` consecutive batches; this worker's is at `offset` among them.
         offset = self.turn % self.batches_at_once
         firsts_of_group = range(self.turn - offset, size + self.num_fillers, self._round_size)
         reports = self._own_index() % (self._sharers // self.pieces) == 0
@@ -73,9 +75,11 @@ class RoundAssignment(BatchAssignment):
 
     @property
     def is_own(self) -> bool:
+        """Whether the current batch was assigned to this worker, and is not computed as padding or for a check."""
         return not (self._is_idle or self.is_recheck or self.is_padding)
 
     def repeat(self, number: int) -> None:
+        """Make batch `number` the current one, to compute it again for a check; its gradients are not added."""
         super().repeat(number)
         self.adds_gradients = False
         self.is_recheck = True
@@ -86,14 +90,17 @@ class RoundAssignment(BatchAssignment):
 
     @property
     def turn(self) -> int:
+        """The index of this worker's batch among the batches of a round."""
         return self._own_index() // self._sharers
 
     @property
     def piece(self) -> int:
+        """The index of this worker's piece of the sequences, with context parallelism."""
         return self._own_index() % self._sharers * self.pieces // self._sharers
 
     def even_share(self, batches: int) -> range:
+        """Return the indices of the batches that this worker gets if so many `batches` are dealt out in turn."""
         return range(self.turn, batches, self._round_size)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
-        self.begin_anew()  # their gradients are gone with the rows of the lost worker
+        self.begin_anew()  # all batches are computed again, as the failed worker's shard of their gradients is lost

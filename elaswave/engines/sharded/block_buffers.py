@@ -16,7 +16,8 @@ class BlockBuffers:
 
     def __init__(self) -> None:
         self._is_open = False
-        self._buffers = dict[torch.Tensor, weakref.ref[np.ndarray]]()  # each with the array that its tensors hold
+        # Each buffer has a weak reference that is dead once no tensor uses the buffer.
+        self._buffers = dict[torch.Tensor, weakref.ref[np.ndarray]]()
 
     def open(self) -> None:
         self._is_open = True
@@ -35,6 +36,6 @@ class BlockBuffers:
         if memory is None:
             self._buffers = {memory: user for memory, user in self._buffers.items() if user() is not None}
             memory = allocate(num_bytes, torch.uint8)
-        array = memory.numpy()
+        array = memory.numpy()  # lives as long as the result or any view of it, and so tells that the buffer is in use
         self._buffers[memory] = weakref.ref(array)
         return torch.from_numpy(array).view(dtype)

@@ -51,6 +51,7 @@ class CarriedGroup:
             self._carry(x.device, x.is_floating_point(), lambda group: group.all_gather(x, out))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
+        """Send and receive tensors in one batch of point-to-point messages, each given as (peer's rank, tensor)."""
         if tensors := [tensor for _, tensor in (*sends, *receives)]:
             are_floats = all(map(torch.is_floating_point, tensors))
             self._carry(tensors[0].device, are_floats, lambda group: group.shift(sends, receives))
@@ -120,8 +121,8 @@ class CarriedGroup:
     def _carry(self, device: torch.device, are_floats: bool, work: Callable[[Carrying], None]) -> None:
         """Run an operation on the collective backend, and wait for it unless an abort can do no harm.
 
-        An aborted operation leaves arbitrary bytes. These are harmless as floats in a loop over batches, which ends
-        with a vote. Integers may become sizes and indices.
+        An aborted operation leaves arbitrary bytes. Floats within a loop over batches are harmless, as the workers
+        check for failures after that loop. Integers are not: they may be used as sizes and indices.
         """
         engine = self._engine
         if device.type == "cpu":

@@ -153,7 +153,7 @@ class ShardSaver(checkpoints.StateSaver):
         self._digest = digest
         self._script_grid = script_grid
         self._served = served
-        self._of_script = member.checkpoints.of_script
+        self._of_script = member.checkpoints.of_script  # writes the checkpoints that the script's framework asks for
 
     @property
     def _group(self) -> Group:
@@ -161,6 +161,7 @@ class ShardSaver(checkpoints.StateSaver):
 
     @property
     def has_part(self) -> bool:
+        """Whether this worker writes a part of the checkpoint: usually, only the first replica's workers do."""
         served = self._served()
         return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
 
@@ -186,7 +187,7 @@ class ShardSaver(checkpoints.StateSaver):
     def write(self, path: Path) -> None:
         """Write a checkpoint to `path` now, and raise OSError if that fails; all members call this."""
         writer = CheckpointWriter(self._member.recorder, is_silent=True)
-        writer.saved_step = -1  # the state before the first step counts, too
+        writer.saved_step = -1  # so that step 0 does not count as saved already
         if self.has_part:
             writer.write_now(self.step, partial(self._snapshot(self._digest()), path))
         if self._member.has_finished:
@@ -197,9 +198,15 @@ class ShardSaver(checkpoints.StateSaver):
             raise OSError(writer.last_failure)
 
     def report(self) -> list[Any]:
+        """Return the status of this worker's writes: first of the job's checkpoints, then of the framework's."""
         return [*super().report(), self._of_script.save_report()]
 
     def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
+        """Update the status of the checkpoints from each worker's `report` in the present, uncommitted step.
+
+        A report's first item is for the job's checkpoints, and its second for those of the script's framework. With
+        `informs_user`, this worker logs the problems of all.
+        """
         super().learn(reports, informs_user=informs_user)
         self._of_script.learn(self._member.step + 1, [report[1] for report in reports], informs_user=informs_user)
 
@@ -250,8 +257,8 @@ class ShardSaver(checkpoints.StateSaver):
     ) -> Callable[[Grid, int], torch.Tensor]:
         """Return a function that reads one shard of the checkpoint, given a grid and the shard's number.
 
-        Replicas share one read of their shard now, while a failure makes all of them begin again. Later, each loads
-        alone.
+        With replicas, one worker reads each shard at once and sends it to the others that need it, as a failure at this
+        point makes all of them resume anew. The function returns that shard, or else reads without other workers.
         """
         table = read_once(readers, partial(read_table, folder))
         shared: dict[tuple[Grid, int], torch.Tensor] = {}
@@ -284,6 +291,7 @@ class ShardSaver(checkpoints.StateSaver):
         unsharded, leaves = _with_frozen_leaves(snapshot)
         state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
+        # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
         if (served := self._served()) is not None:
             writers = f"{snapshot.writers} {served.epoch}"  # the failed worker may have begun a part of this step
             parts = [checkpoint_part(state, leaves, snapshot.grid, part, writers, manifest) for part in served.numbers]

@@ -40,6 +40,7 @@ class Collectives:
         A failure is noted instead of raised, as the script must not see it.
         """
         engine = self._engine
+        # Once a step has communicated outside of its batches, a standby can no longer join that step.
         engine.swap.has_communicated |= not self._loop.status.is_computing
         if engine.is_live and not engine.served_check.is_on:
             try:
@@ -60,6 +61,7 @@ class Collectives:
         return self._loop.workers.group if has_all else self._member.mesh.group(axes)
 
     def carried_groups(self) -> list[Group]:
+        """Return the groups of workers for which the collective backend, such as NCCL, needs a communicator."""
         return [*map(self.group_along, self._engine.grid.carried_axes)]
 
     def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
@@ -86,7 +88,10 @@ class Collectives:
         transport(self._loop.workers.group, self.carried_groups(), device, lambda via: work(via(group)))
 
     def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
-        """Queue sends and receives between devices, which count after `confirm_results` and a vote; raises PeerLost."""
+        """Queue point-to-point sends and receives between devices; raises PeerLost.
+
+        What is received is valid only once all workers have passed `confirm_results`.
+        """
         group = self._loop.workers.group
         if device == CPU:
             group.shift(sends, receives)

@@ -48,7 +48,7 @@ class Commit:
         if self._loop.status.is_initial_worker:
             memory_check.check_hosts(engine)
             memory_check.check_devices(engine)
-        self._loop.workers.group.barrier()  # in place of a step's vote; see `snapshots`
+        self._loop.workers.group.barrier()  # synchronizes the workers as a step's vote would; see `snapshots`
         self._copy_state()
 
     def snapshot_step(self, step: Step, *, may_travel: bool) -> None:
@@ -60,9 +60,9 @@ class Commit:
         may_travel = may_travel and self._engine.ahead.is_possible_after(step)
         loop.comparison.commit()
         loop.move_to(step.number, next_batch=step._next_batch)
-        loop.ranks.sharded.capture_behind(step)
+        loop.ranks.sharded.capture_behind(step)  # the script's variables that differ between ranks
         began_s = self._member.recorder.clock.monotonic()
-        if self._member.device == CPU:  # there the shard is copied before the next message could tell of a failure
+        if self._member.device == CPU:  # look for a failure now, as the slow copy comes before the next message
             self._member.mesh.poll()
         self.snapshot(f"has ended step {step.number}", may_travel=may_travel)
         took_s = self._member.recorder.clock.monotonic() - began_s
@@ -94,7 +94,7 @@ class Commit:
         digests = _StepDigests(weights or Digests(), of_frozen)
         try:
             self._copy(shards.frozen, activity, digests, may_travel=may_travel and not shards.committed().is_interim)
-        except _FrozenChanged as changed:
+        except _FrozenChanged as changed:  # try again, with the changed parameters in the snapshot
             unchanged = {number: shard for number, shard in shards.frozen.items() if number not in changed.numbers}
             self._copy(unchanged, activity, digests, may_travel=False)
         self._engine.unsharded_tensors.receivers.clear()
@@ -110,6 +110,7 @@ class Commit:
         snapshots = self._snapshots
         read = self._member.mesh.read
         state = self._shards.split(frozen, engine.grid)
+        # The "cut" numbers the snapshots of one step, so it goes up if this step has one already.
         last_step, last_cut = self._shards.committed().key
         draft = self._shards.draft(state.unsharded, state.leaves, frozen, last_cut + (last_step == self._member.step))
         snapshots.drop_interim()
@@ -131,7 +132,8 @@ class Commit:
         """Exchange a step's digests with all workers, and return the `draft` of its snapshot with them filled in.
 
         `of_shard` is the digest of this worker's shard; `activity` tells where its script is. The update is refused if
-        some worker's optimizer was outvoted. Raises _FrozenChanged if frozen parameters differ from their files.
+        neighbours have recomputed a sample of some worker's optimizer step with another result. Raises _FrozenChanged
+        if frozen parameters differ from their files.
         """
         workers = self._loop.workers
         neighbours = self._engine.neighbours

@@ -88,6 +88,7 @@ class CommittedShards:
         return self.split(self.frozen, self._engine.grid)
 
     def split(self, frozen: Collection[int], grid: Grid) -> SplitState:
+        """Split the script's state into its sharded tensors and the rest, leaving out the `frozen` parameters."""
         with detaching_locally():
             state = state_of(self._loop)
             return split_state(state, grid.degrees, self.frozen_weights.numbers_by_memory(frozen))
@@ -143,6 +144,7 @@ class CommittedShards:
         return replace(draft, digests={draft.own_part: digest}, whole_digest=summaries["state"])
 
     def routes(self) -> tuple[CopyRoute, ...]:
+        """Return which rank sends a copy of its shard to which, for the present workers and their failure domains."""
         workers = self._loop.workers
         return copy_routes(workers.domains_of(workers.ids), self.copies, self._engine.grid)
 

@@ -27,7 +27,7 @@ class Endings:
         self._loop.saver.write_last_step()
         with suppress(PeerLost):
             self._loop.saver.settle(self._loop.workers.group)
-            self._loop.workers.group.barrier()  # the first one that ends takes the others along
+            self._loop.workers.group.barrier()  # no worker exits before all have written, as its exit ends the others
 
     def save_and_end(self, why: str, *, as_at_stop: bool = True) -> NoReturn:
         """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective.
@@ -39,7 +39,7 @@ class Endings:
             self._loop.waiting.end()
             engine.save()
         if as_at_stop and engine.save_together is not None and not engine.has_vacancy:
-            self._loop.workers.agree()  # the first one that ends takes the others along
+            self._loop.workers.agree()  # no worker exits before all have saved, as its exit ends the others
         else:
             self.save_before_end()
         raise error_after_saving(self._member, why, advice=engine.stop_advice or "")
@@ -56,8 +56,8 @@ class Endings:
     def save_and_restart(self, why: str, num_coming: int = 0, *, needs_all: bool = False) -> NoReturn:
         """Save the last step, and restart all workers from it.
 
-        The new workers wait for `num_coming` replacements, and for those of a vacancy. With `needs_all` they end unless
-        all come. Raises LaunchError if a restart would lose a step.
+        The restarted workers wait for `num_coming` replacements; if a model-parallel group is incomplete, for all that
+        are expected. With `needs_all` they end unless all come. Raises LaunchError if a restart would lose a step.
         """
         if self._engine.has_vacancy:
             num_coming = self._member.restart.num_coming

@@ -139,9 +139,9 @@ class ShardedEngine(LoopEngine):
             lambda: self.script_grid,
             self.vacancy.served_parts,
         )
-        self._keep_calls: list[tuple[Any, int | None]] = []
-        self._first_step = 0  # of this worker in the present loop
-        self._num_repeats = 0  # how often the next step has been offered in vain
+        self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
+        self._first_step = 0  # the first step that this worker computes in the present loop
+        self._num_repeats = 0  # how often failures have interrupted the next step
 
         read_shards_only()
         startup.wait_for_rank(member)
@@ -170,6 +170,7 @@ class ShardedEngine(LoopEngine):
 
     @property
     def is_main(self) -> bool | None:
+        """Whether this is the main worker; None until the script has passed something to `job.keep`."""
         return super().is_main if self.kept.objects else None
 
     def suits_kept_models(self) -> bool:
@@ -217,6 +218,7 @@ class ShardedEngine(LoopEngine):
 
         def share() -> None:
             data = f" and data {loop.batches.identity()}" if has_new_data else ""
+            # No value is sent: the gather raises if the workers describe their activity differently.
             workers.gather(
                 f"begins training loop {loop.status.index + 1}, with {len(kept.objects)} kept objects{data}", None
             )
@@ -243,6 +245,7 @@ class ShardedEngine(LoopEngine):
         self.installer.load_checkpoint(stored)
 
     def restoring_variables(self) -> AbstractContextManager[None]:
+        """Return a context in which restoring the script's variables leaves the kept objects' states as they are."""
         return preserving_states(self.kept)
 
     def enter_loop(self, *, is_first_step: bool) -> None:
@@ -250,7 +253,7 @@ class ShardedEngine(LoopEngine):
         self.has_begun = True
         self._first_step = self.member.step + 1
         if self.loop.status.is_initial_worker and self.script_grid.exchanges_tokens:
-            fix_places(self.member.run_folder)
+            fix_places(self.member.run_folder)  # standbys must then know their rank before they build the model
         if is_first_step:
             self.loop.workers.run_together(self.commit.snapshot_start)
 
@@ -301,10 +304,11 @@ class ShardedEngine(LoopEngine):
         self.member.collective_backend.prove(self.loop.workers.group)
 
     def side_reports(self) -> list[SideReport]:
+        """Return what the workers add to their vote on a step's batches: whether the last snapshot has arrived."""
         return [SideReport(self.shards.snapshots.note_arrival, self.ahead.learn)]
 
     def agree(self) -> bool:
-        """Count an agreement and return true, without any message.
+        """Count the workers' vote that a step's batches are done, and return true, without sending any message.
 
         None is needed: after a failure, all workers begin the step again unless all are within its batches.
         """
@@ -344,7 +348,7 @@ class ShardedEngine(LoopEngine):
         step = loop.present_step
         assert step is not None
         self.kept.reshard()
-        was_left = loop.status.is_left
+        was_left = loop.status.is_left  # the script has left its loop within this step, as by `break`
         loop.status.is_left = False
         if step.whole and not loop.status.step_is_abandoned:
             try:
@@ -353,10 +357,10 @@ class ShardedEngine(LoopEngine):
                 loop.status.step_is_abandoned = True
         if loop.status.step_is_abandoned:
             can_repeat = loop.ranks.sharded.note_interruption(step, was_left=was_left) and not was_left
-            # what a framework has counted in this step is not put back, and a standby would take it over
+            # No standby joins a framework's step: it would inherit counters that the interrupted step has advanced.
             with self.swap.possible_in(step if can_repeat and loop.kind.driver is not Driver.FRAMEWORK else None):
                 self.interruption.recover_behind_step()
-            if self.member.step != step.number:
+            if self.member.step != step.number:  # the recovery has gone back to an earlier step
                 if was_left:  # the script has left its loop, and won't take the step again
                     loop.script.return_to_step()
                     raise self.endings.save_stranded()
@@ -390,9 +394,11 @@ class ShardedEngine(LoopEngine):
 
     @property
     def num_final_lines(self) -> int:
+        """The number of lines of the replay journal that no failure can take back: all before a pending step."""
         return super().num_final_lines if self.ahead.pending is None else self.ahead.pending.num_lines
 
     def when_counted(self, write_events: Callable[[], None]) -> None:
+        """Call `write_events` once the last step is final, which may have to wait for its snapshot."""
         if self.ahead.pending is None:
             super().when_counted(write_events)
         else:
@@ -402,6 +408,7 @@ class ShardedEngine(LoopEngine):
         self.ahead.wait()
 
     def forget_pending_step(self) -> None:
+        """Undo a step whose snapshot has not arrived: the script's variables go back to that step's start."""
         if self.has_pending_step:
             self.ahead.go_back()
             self.loop.script.return_to_step()
@@ -409,7 +416,8 @@ class ShardedEngine(LoopEngine):
     # -- the job ends ------------------------------------------------------------------------------------------
 
     def save(self, timeout_s: float | None = None) -> None:
-        if self.has_vacancy:  # the script's own ways to save need its model
+        """Save the state as the job stops, and note what to tell the user about resuming."""
+        if self.has_vacancy:  # a model-parallel group is incomplete, so the script can't save its model itself
             self.endings.save_before_end()
             self.stop_advice = self.member.checkpoints.advice()
         elif self.save_together is None:
@@ -435,6 +443,7 @@ class ShardedEngine(LoopEngine):
             super().leave(member, error)
 
     def may_stem_from_failure(self, error: BaseException | None) -> bool:
+        """Return whether the script may have raised `error` only because a worker's failure gave it invalid values."""
         is_of_script = isinstance(error, Exception) and not isinstance(error, ElasWaveError)
         return is_of_script and self.interruption.has_spoiled_step()
 
@@ -468,11 +477,13 @@ class ShardedEngine(LoopEngine):
         return self.mixed_gradients.batch_weight() if self.grid.mixes_gradients else step._weight
 
     def digest_weights(self) -> Digests:
+        """Return the digest of all weights, which was computed with the newest snapshot."""
         digests = Digests()
         digests.note("", self.shards.snapshots.newest.weights_digest)
         return digests
 
     def compute_together(self, work: Callable[[], Result]) -> Result:
+        """Run `work`, which gathers weights from all workers, and return its result; see `UnshardedTensors.gather`."""
         return self.unsharded_tensors.gather(work)
 
     def free_gathered_weights(self) -> None:
@@ -517,6 +528,7 @@ class ShardedEngine(LoopEngine):
         self.interruption.note_failure()
 
     def abandon_step(self) -> bool:
+        """Mark the present step as invalid, so that it is repeated; return false if the script is in no step."""
         self.loop.status.step_is_abandoned |= self.loop.is_in_step
         return self.loop.is_in_step
 
@@ -539,6 +551,7 @@ class ShardedEngine(LoopEngine):
 
     @property
     def has_vacancy(self) -> bool:
+        """Whether the job waits for the replacement of a worker in a model-parallel group."""
         return self.vacancy.is_open
 
     def must_wait_for_workers(self) -> bool:
@@ -568,7 +581,7 @@ class ShardedEngine(LoopEngine):
         return self.placement.subgroups(worker_ids)
 
     def state_to_send(self) -> dict[str, Any]:
-        """Return the state that all workers have in common, with marks in place of sharded tensors."""
+        """Return the state that all workers have in common, with placeholders for the sharded tensors."""
         return self.shards.present_state().unsharded
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
@@ -589,12 +602,14 @@ class ShardedEngine(LoopEngine):
         return self.swap.is_under_way
 
     def wait_for_copies(self) -> None:
+        """Wait until the neighbours have their copies of the newest snapshot, so that workers can leave. Collective."""
         if not self.has_vacancy:
             self.ahead.wait()
             self.commit.complete_copies()
 
     @property
     def state_outlives_loss(self) -> bool:
+        """Whether the state would survive a worker's failure, as its shards have snapshots."""
         return self.shards.have_copies
 
     def holders_of_state(self) -> list[list[str]]:

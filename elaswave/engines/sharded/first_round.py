@@ -23,12 +23,17 @@ class FirstRound:
         self._engine = engine
         self._loop = engine.loop
         self._step = 0
-        self._digests = dict[tuple[int, ...], int]()  # of that step, by all that the sums depend on
-        self._key: tuple[int, ...] | None = None  # of the present pass, until its first round is digested
-        self._expected: int | None = None
+        # digests of the gradient sums in `_step`, by pass, number of workers and scales
+        self._digests = dict[tuple[int, ...], int]()
+        self._key: tuple[int, ...] | None = None  # the present pass's key, until its first round is digested
+        self._expected: int | None = None  # the digest from before a failure, which a new worker must reproduce
 
     def before_batches(self) -> None:
-        """Decide whether this pass is digested, and whether that replaces a new worker's check. Raises PeerLost."""
+        """Decide whether to digest the gradient sums after each worker's first batch. Raises PeerLost.
+
+        Without new workers, the digest is recorded. If a new worker repeats a step that has such a record, the digests
+        are compared, and it need not be checked with an extra batch.
+        """
         loop = self._loop
         rechecks = loop.rechecks
         step = loop.present_step

@@ -58,6 +58,7 @@ class FileShard(NamedTuple):
         return combine([total])
 
     def _chunks(self) -> Iterator[tuple[int, torch.Tensor]]:
+        """Read the elements chunk by chunk into one reused buffer; yield each chunk after its first element's index."""
         if self.region is None:
             raise FileNotFoundError
         length = CHUNK_BYTES // self.dtype.itemsize
@@ -76,6 +77,7 @@ def _elements_of(shape: torch.Size, num_shards: int, index: int) -> range:
 
 
 def _shard_of(part: Any, num_shards: int, index: int) -> FileShard:
+    """Return where shard `index` of an `FSDPParam` lies in the file that the parameter was loaded from."""
     weight = part.sharded_param
     return FileShard(source_regions.get(part), weight.dtype, _elements_of(weight.shape, num_shards, index))
 
@@ -84,6 +86,7 @@ _place_of = attrgetter("mesh_info.shard_mesh_size", "mesh_info.shard_mesh_rank")
 
 
 def _present_shard(part: Any) -> FileShard:
+    """Return where this worker's shard of an `FSDPParam` lies in the file that the parameter was loaded from."""
     return _shard_of(part, *_place_of(part))
 
 
@@ -108,7 +111,7 @@ def whole_digest(weight: torch.Tensor) -> int:
 
 
 def replace_frozen_marks(state: Any, make: Callable[[int], Any]) -> Any:
-    """Return a copy of a state in which `make` has replaced the marks of frozen parameters, given their number."""
+    """Return a copy of a state in which `make(number)` replaces the placeholder of each frozen parameter."""
     if type(state) is tuple and state[:1] == (FROZEN,):
         return make(state[1])
     return map_items(state, lambda item: replace_frozen_marks(item, make))
@@ -166,7 +169,7 @@ class FrozenWeights:
         Such parameters need no snapshots. The shards are compared as the script has made them.
         """
         if self._kept.grid.partners > 1:
-            return []  # their parameters are cut twice
+            return []  # model parallelism divides parameters, too, so a shard need not be one range of a file
         trained = {id(parameter) for parameter in self._kept.parameters() if parameter.requires_grad}
         candidates = {
             number: _present_shard(part)
@@ -187,7 +190,7 @@ class FrozenWeights:
         return digests
 
     def restore(self, shards: Mapping[int, FrozenShard], state: Any) -> Any:
-        """Read the parameters from their files; returns the state with them in place of their marks."""
+        """Read the frozen parameters from their files, and return the state with its placeholders replaced by them."""
         parameters = [part.sharded_param for part in self._parts()]
         for number, shard in shards.items():
             shard.read_into(own_rows(parameters[number]))
@@ -224,7 +227,7 @@ class FrozenWeights:
         A sum of digests doesn't tell whose file is wrong, so each worker reads all of this parameter, `part`, and
         compares its digest with the `expected` one.
         """
-        whole = _shard_of(part, 1, 0)
+        whole = _shard_of(part, 1, 0)  # the only shard of one: the whole parameter
         name = self._kept.names_by_id()[id(part.sharded_param)]
         why = _why_changed(f"the frozen weight {name}", whole.region)
         are_right = gather_json(group, whole.read() == expected)

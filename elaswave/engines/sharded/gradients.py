@@ -34,10 +34,11 @@ class ShardedGradients(Gradients):
         super().__init__(engine.kept, engine.member.config.training.numerics)
         self._engine = engine
         self._units = units
-        self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
+        self._compared = list[Digests]()  # digests of the sums after each of the determinism check's two computations
         self.sharded_sums: ShardedSums | None = None
-        self._num_elements = 0  # of the trained parameters
-        self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # by the present members, as each reduction asks
+        self._num_elements = 0  # elements of all trained parameters
+        self._with_direct_sends = dict[tuple[str, ...], list[str]]()  # the cache of `_axes_with_direct_sends`
+        # These two callbacks tell the backend which pairs of workers it must connect.
         engine.member.collective_backend.is_all_to_all = self._is_all_to_all
         engine.member.collective_backend.partners_in = lambda group: engine.shards.remote_partners(group.members)
 
@@ -53,7 +54,8 @@ class ShardedGradients(Gradients):
     def _is_all_to_all(self, group: Group) -> bool:
         """Return whether each worker of a group sends to every other one.
 
-        That holds for workers that compute a batch together, and for those among which the receiver rounds; see `sums`.
+        That holds within a model-parallel group, and where gradients are sent straight to the owners of their shards,
+        who convert them to fixed point; see `sums`.
         """
         engine = self._engine
         if not engine.kept.units:  # it has given way to another engine, as the script only imports `fully_shard`
@@ -86,6 +88,7 @@ class ShardedGradients(Gradients):
         return cast(Sums, MixedSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 
     def open(self) -> Sums:
+        """Return the gradient sums, after telling the sharded ones whether to retain each batch's gradients."""
         sums = super().open()
         assert self.sharded_sums is not None
         self.sharded_sums.retains = self._numerics is not Numerics.FAST and self.are_retained
@@ -128,7 +131,7 @@ class ShardedGradients(Gradients):
     def restart(self, *, is_checked: bool) -> None:
         """Forget a determinism check that a failure has interrupted.
 
-        `proven`: no further check is needed; it must be the same on all workers.
+        `is_checked`: no further check is needed; it must be the same on all workers.
         """
         self.is_determinism_checked = is_checked
         self._compared = []
@@ -166,6 +169,7 @@ class ShardedGradients(Gradients):
 
     @property
     def _changes(self) -> str:
+        """The part of an error message that says what may make two computations of a batch differ."""
         return super()._changes + INJECTED * self._engine.grid.mixes_gradients
 
     def refuse_if_nondeterministic(self) -> None:

@@ -57,6 +57,7 @@ class Grid:
 
     @property
     def num_parts(self) -> int:
+        """The number of different parts of the state, which is the number of workers in one replica."""
         return self.shards * self.partners
 
     @property
@@ -105,6 +106,7 @@ class Grid:
 
     @property
     def all_axes(self) -> tuple[str, ...]:
+        """The names of all axes along which this grid has process groups."""
         return (*WITHIN_GROUP, *ALONG, *ACROSS_GROUPS) if self.exchanges_tokens else ALONG
 
     def shard_axes(self, num_shards: int) -> str:
@@ -118,6 +120,7 @@ class Grid:
 
     @property
     def all_shard_axes(self) -> list[str]:
+        """The axes along which dense layers are sharded and, with expert parallelism, those of the experts."""
         degrees = self.degrees if self.experts > 1 else [self.tensor]
         return [self.shard_axes(self.num_parts // partners) for partners in degrees]
 
@@ -126,6 +129,7 @@ class Grid:
         """The axes along which NCCL connects the workers: those that the engine and usual device meshes need."""
         of_data = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
         wanted = *self.all_shard_axes, "replicas", *self.inner_axes, *of_data
+        # Axes that give the same groups are listed once, and groups of one worker are left out.
         return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
     def stride(self, axes: str) -> tuple[int, int]:

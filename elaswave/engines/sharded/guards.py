@@ -35,8 +35,8 @@ class BatchGradients:
     """
 
     def __init__(self) -> None:
-        self._expected: dict[nn.Parameter, bool] = {}
-        self._watched: dict[nn.Parameter, torch.Tensor | None] = {}
+        self._expected: dict[nn.Parameter, bool] = {}  # parameters about to get a gradient: whether to guard it
+        self._watched: dict[nn.Parameter, torch.Tensor | None] = {}  # the placeholder that is each one's `.grad`
 
     def expect(self, parameters: Iterable[nn.Parameter], *, counts: bool) -> None:
         """Note that FSDP2 is about to set the gradients of these parameters, so that `watch` accepts them.
@@ -58,7 +58,7 @@ class BatchGradients:
             remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
             raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
         if self._expected.pop(parameter):
-            shard = own_rows(cast(torch.Tensor, parameter.grad))  # nobody may read them: they need no memory
+            shard = own_rows(cast(torch.Tensor, parameter.grad))  # the placeholder needs only its shape
             parameter.grad = with_rows(shard.new_empty(()).expand_as(shard), parameter)
             self._watched[parameter] = parameter.grad
             watch_use(parameter.grad, partial(_refuse_gradient, parameter))

@@ -51,6 +51,7 @@ def fit_of(wanted: Footprint, measured: Footprint, spare_bytes: int) -> Fit:
     """
     state_growth = wanted.state_bytes - measured.state_bytes
     growth = state_growth + wanted.sums_bytes - measured.sums_bytes
+    # From a step's second batch on, the gradient sums are in memory together with the activations.
     beside_activations = measured.sums_bytes if wanted.accumulates and not measured.accumulates else 0
     if MARGIN * growth + beside_activations <= spare_bytes:
         return Fit.STEP
@@ -70,7 +71,8 @@ class Headroom:
         self._loop = engine.loop
         self.fit = Fit.STEP
         self._peak_bytes = 0
-        self._measured_grid: Grid | None = None  # with the fewest shards in which this worker has completed a step
+        # of the grids in which this worker has completed a step, the one with the fewest shards
+        self._measured_grid: Grid | None = None
 
     def note_peak(self) -> None:
         """Record the device's peak memory. Scripts reset the device's own statistics when they log them."""

@@ -49,7 +49,7 @@ class _Buffer:
         self._file = Handle(os.getpid(), linux.memfd_create(f"{NAME}-{token}"), token)
         weakref.finalize(self, os.close, self._file.descriptor)
         self._map = mapping_for(device)
-        self._user: Callable[[], object] = lambda: None
+        self._user: Callable[[], object] = lambda: None  # a weak reference to the array that uses the buffer; none yet
         self.memory: mmap.mmap | bytes = b""
         self.handle: Handle | None = None
         self.address = 0
@@ -65,7 +65,7 @@ class _Buffer:
         try:
             os.ftruncate(self._file.descriptor, num_bytes)
         except OSError:  # `ulimit -f` limits files in memory, too
-            self.memory = self._map(-1, num_bytes)
+            self.memory = self._map(-1, num_bytes)  # anonymous memory, which other workers can't map
             self.handle = None
         else:
             self.memory = self._map(self._file.descriptor, num_bytes)

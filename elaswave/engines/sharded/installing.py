@@ -35,7 +35,7 @@ class Installer:
         """Reshard the script's objects for the present members, and load the committed shard into them.
 
         Args:
-            unsharded: the rest of the state to load, with marks in place of its sharded tensors.
+            unsharded: the rest of the state to load, with placeholders for its sharded tensors.
             old_state: the state before the resharding; the script's aliases of its tensors follow to the new ones.
         """
         engine = self._engine
@@ -74,6 +74,7 @@ class Installer:
         self._shards.sharded_for = self._loop.workers.ids
         self._loop.status.step_is_abandoned = False
         self._engine.has_lost_member = False
+        # The determinism check runs again before the first step, and if a framework's script has ranks of its own.
         self._engine.gradients.restart(
             is_checked=self._shards.committed().step > 0 and not self._loop.ranks.sharded.size
         )
@@ -91,7 +92,10 @@ class Installer:
         self._load(stored, leaves, stored[SHARD_READER](grid, own_part))
 
     def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
-        """Put a state into the objects of the script."""
+        """Put a state into the objects of the script.
+
+        `shard` has the bytes of its sharded tensors, which `leaves` describe, and `unsharded` has the rest.
+        """
         rank = self._loop.workers.group.rank
         load_state(
             self._loop, filled(self._engine.kept, unsharded, LocalShards(shard, leaves, self._engine.grid, rank))

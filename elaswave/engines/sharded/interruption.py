@@ -61,12 +61,13 @@ class Interruption:
             return not engine.abandon_step()
         engine.unsharded_weights.adopt_changes()
         state = self._shards.present_state()
-        awaits_main = self._member.client.newest_view.successor is not None  # who is to take part in this step
+        awaits_main = self._member.client.newest_view.successor is not None  # a new main worker is to join this step
         if awaits_main or loop.ranks.sharded.size:
             return not engine.abandon_step()
         if self._shards.has_changed(state) or engine.unkept.find(state.tensors):
             return not engine.abandon_step()
-        if loop.ranks.batch_changes.has_changed_in_pass():  # by invalid values, and others may get these batches
+        # the batches have changed variables, perhaps by invalid values
+        if loop.ranks.batch_changes.has_changed_in_pass():
             return not engine.abandon_step()
         assert loop.present_step is not None
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed

@@ -42,6 +42,7 @@ class ShardedKept(Kept):
         return first_unit.fsdp_params[0].sharded_param.device
 
     def reshard(self) -> None:
+        """Free the weights that FSDP2 has gathered, so that the modules have their sharded parameters again."""
         for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
             module.reshard()
 
@@ -51,6 +52,7 @@ class ShardedKept(Kept):
             return super().module_parameters()
 
     def derived_parameters(self) -> list[nn.Parameter]:
+        """Return the parameters that are rounded copies of master weights, and so are not stored themselves."""
         return [parameter for module in self.modules for parameter in module.parameters() if master_of(parameter)]
 
     def discard_gradients(self) -> None:
@@ -111,7 +113,7 @@ class ShardedKept(Kept):
         Values that several workers have are counted only by the lowest rank.
         """
         replica, _, partner = self.grid.coordinates(self.rank)
-        if replica or not self.rank:
+        if replica or not self.rank:  # rank 0 counts all tensors, and further replicas none
             return [] if replica else [*tensors]
         sharded = filter(is_sharded, tensors)
         degrees = self.grid.degrees

@@ -74,7 +74,7 @@ def preserving_states(kept: ShardedKept) -> Iterator[None]:
 def _marked_weights(
     kept: ShardedKept, unsharded: Mapping[str, Any]
 ) -> Iterator[tuple[torch.Tensor, tuple[int, ShardedLeaf]]]:
-    """Yield each sharded tensor of the kept modules, with the number and the leaf of its mark in the state."""
+    """Yield each sharded tensor of the kept modules, with the number and description of its placeholder in a state."""
     for module, state in zip(kept.objects, unsharded["kept"], strict=False):
         if isinstance(module, nn.Module) and isinstance(state, Mapping):
             for name, weight in kept.module_states.state_of(module).items():

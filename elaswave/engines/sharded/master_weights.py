@@ -53,7 +53,7 @@ class Master:
         given = whole.data
         is_narrowed = bf16 and given.is_floating_point()
         self.whole = whole
-        self._unsharded_param = whole
+        self._unsharded_param = whole  # FSDP2's name for it, which the engine reads
         self.mesh_info = mesh_info
         self.device = CPU if offload else device
         self.is_stale = True
@@ -67,6 +67,7 @@ class Master:
         _by_weight[id(whole)] = self
 
     def _shard_in(self, whole: torch.Tensor) -> torch.Tensor:
+        """Return a view of this worker's rows of an unsharded tensor."""
         rows = rows_of(len(whole), self.mesh_info.shard_mesh_size, self.mesh_info.shard_mesh_rank)
         return whole.data[rows.start : rows.stop]
 
@@ -80,6 +81,7 @@ class Master:
 
     @property
     def is_view(self) -> bool:
+        """Whether the master's shard shares its memory with the unsharded weight."""
         return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._shard_in(self.whole))
 
     def reshard_for(self, mesh_info: Any) -> None:
@@ -178,7 +180,7 @@ def add_masters(
 def _runs(masters: Sequence[Master], limit: int) -> list[list[Master]]:
     """Split the masters into consecutive runs of at most `limit` elements; a larger master is a run by itself."""
     runs = list[list[Master]]()
-    room = -1
+    room = -1  # so that the first master begins a run
     for master in masters:
         if master.whole.numel() > room:
             runs.append([])
@@ -197,6 +199,7 @@ def remove_masters(model: nn.Module) -> None:
 
 
 def master_of(parameter: Any) -> Master | None:
+    """Return the sharded master weight of an unsharded parameter, or None if it has none."""
     return _by_weight.get(id(parameter))
 
 
@@ -245,6 +248,7 @@ def fill_from_owners(workers: CollectiveGroup, wholes: Sequence[torch.Tensor]) -
 
 
 def _padded_shard(shape: torch.Size, shards: int) -> torch.Size:
+    """Return the shape of one shard of a tensor, padded so that all shards have equally many rows."""
     return torch.Size([math.ceil(shape[0] / shards), *shape[1:]])
 
 

@@ -40,13 +40,15 @@ class ModelSize:
 
 
 def sum_width(numerics: Numerics) -> int:
+    """Return the bytes per element of a gradient sum on a device."""
     return 8 if numerics is Numerics.EXACT else 4
 
 
 def connection_bytes(shards: int, partners: int, per_node: int, numerics: Numerics) -> int:
     """Estimate the device memory that NCCL takes for direct sends within a node, which plain FSDP2 doesn't make.
 
-    They go to the `partners` of a model-parallel group, and among the shards if their receiver rounds; see `sums`.
+    A worker sends to the `partners` of its model-parallel group. If all shards are on one node and the sums are in
+    fixed point, it also sends its gradients straight to each shard's owner; see `sums`.
     """
     does_receiver_round = numerics is not Numerics.FAST and shards * partners <= per_node
     return PEER_BYTES * (min(partners, per_node) - 1 + does_receiver_round * (shards - 1))
@@ -61,7 +63,7 @@ def resident_bytes(model: ModelSize, shards: int) -> float:
 def device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:
     """Return the expected peak of torch's memory on a device; `connection_bytes` come on top.
 
-    At that peak, the largest block is rounded and reduced beside the sums of an earlier batch.
+    At that peak, the largest block's gradients are converted and reduced while the sums of earlier batches exist.
     """
     width = sum_width(numerics)
     of_block = (BLOCK_WIDTH + width) * model.block_elements

@@ -33,7 +33,7 @@ def check_hosts(engine: "ShardedEngine") -> None:
     workers = engine.loop.workers
     view = engine.member.view
     if view is None or len(engine.placement.able_to_compute(workers.ids)) < len(workers.ids):
-        return  # these members won't compute
+        return  # a model-parallel group is incomplete, so the grid is not known yet
     is_pinned = engine.member.device != devices.CPU
     swap_bytes = 0 if is_pinned else limits.swap_space()
     container_bytes = limits.memory_limit()
@@ -98,13 +98,16 @@ def _nccl_bytes(engine: "ShardedEngine", device: torch.device) -> int:
 def _shards(engine: "ShardedEngine") -> int:
     """Return the number of shards to judge by: at least as many as the script has asked for.
 
-    So a worker that has failed at the start changes no verdict, and hence no result.
+    So a failure at the start can't make the job choose other gradient sums, which would change its results.
     """
     return max(engine.grid.shards, engine.script_grid.shards)
 
 
 def _carry_out(engine: "ShardedEngine", judge: Callable[[ModelSize], Verdict]) -> None:
-    """Judge the model's size, and act on the verdict: refuse the job, narrow its sums, or warn. Collective."""
+    """Ask `judge` whether the model fits, and if not, refuse the job, switch to compact sums, or warn. Collective.
+
+    The optimizers' state is measured, by trial steps, only if the model doesn't fit with the largest likely state.
+    """
     workers = engine.loop.workers
     weights = size_of_weights(engine)
 

@@ -21,7 +21,7 @@ Routes = Sequence[tuple[int, int]]  # ranks of the owner and of a holder of each
 
 class Outcome(Enum):
     FITS = auto()
-    NARROWED = auto()  # it takes compact sums
+    NARROWED = auto()  # the job switches from exact to compact gradient sums
     DOUBTFUL = auto()
     REFUSED = auto()
 
@@ -93,6 +93,7 @@ class Host:
     is_pinned: bool
 
     def limits(self) -> Mapping[tuple[str, str], int]:
+        """Return the memory limits in bytes that apply here, keyed by ("container" or "machine", its name)."""
         of_container = {("container", self.node): self.container_bytes} if self.container_bytes else {}
         return of_container | {("machine", self.machine): self.machine_bytes}
 
@@ -102,7 +103,7 @@ def judge_hosts(
 ) -> Verdict:
     """Return the verdict on whether the snapshots fit in host memory, with a remedy if they don't.
 
-    `hosts`: by rank. `routes_of` returns the routes for a number of copies.
+    `hosts` is indexed by rank. Given a number of copies, `routes_of` returns the (owner, holder) ranks of each copy.
     """
     if not (problem := _shortage(model, shards, hosts, routes_of(copies))):
         return Verdict(Outcome.FITS)

@@ -133,6 +133,7 @@ class MixedGradients:
         try:
             backward(tensors, grad_tensors, *arguments, **options)
         except Exception:
+            # A worker's failure may have caused the error. This finds such a failure, and `is_live` becomes false.
             engine.collectives.communicate(lambda: engine.member.collective_backend.confirm(self._loop.workers.group))
             if engine.is_live:
                 raise
@@ -140,6 +141,7 @@ class MixedGradients:
 
     @property
     def _is_provable(self) -> bool:
+        """Whether batches are bitwise reproducible, which the check for losses that inject gradients needs."""
         return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
 
     def _factor(self, *, may_double: bool) -> float:

@@ -98,7 +98,7 @@ class ShardedModels:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
         replace_collectives(unit, ServedGather(engine, module, name), reduce, reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
-        module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
+        module.set_reduce_scatter_unused_params(True)  # otherwise the buffer's layout would depend on the batch
 
     def _add_gradients(self, name: str, unit: Unit, rows: torch.Tensor) -> bool:
         """Add the gradients that backward has made for an FSDP2 unit to the step's sums; `Reduce` calls this.
@@ -121,5 +121,5 @@ class ShardedModels:
         return is_hidden
 
     def is_batch_worthless(self) -> bool:
-        """Return whether the script is in a batch that only runs its lines: in a replay, or after a failure."""
+        """Return whether the script is in a batch whose results are discarded: in a replay, or after a failure."""
         return not self._engine.is_live and self._loop.status.open_batch is not None

@@ -35,7 +35,7 @@ class ModuleStates:
     """
 
     def __init__(self) -> None:
-        self._hooked = dict[nn.Module, list[nn.Module]]()  # by kept module, its parts whose hooks are hidden
+        self._hooked = dict[nn.Module, list[nn.Module]]()  # per kept module, the submodules whose hooks are hidden
 
     def probe(self, modules: Sequence[nn.Module]) -> None:
         """Find the modules whose `state_dict()` hooks gather or copy sharded parameters, to hide those hooks later."""
@@ -45,9 +45,9 @@ class ModuleStates:
                 continue
             with_hooks = _sharded_memories(self.state_of(module))
             STATE_HOOKS.check()
-            self._hooked[module] = hooked
+            self._hooked[module] = hooked  # from now on `state_of` hides the hooks
             if with_hooks == _sharded_memories(self.state_of(module)):
-                self._hooked[module] = []
+                self._hooked[module] = []  # the hooks change no sharded tensor, so they stay
 
     def state_of(self, kept_object: Any) -> Any:
         """Return a kept object's `state_dict()`. A module's state may contain its parameters themselves, undetached."""
@@ -93,4 +93,5 @@ def _foreign_hooks(module: nn.Module, table: str) -> set[int]:
 
 
 def _sharded_memories(state: dict[str, Any]) -> set[object]:
+    """Return keys that identify the memory of each sharded tensor in a state."""
     return {memory_of(value) for value in state.values() if is_sharded(value)}

@@ -29,9 +29,11 @@ class Neighbours:
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
-        self._verified = list[tuple[list[int], Digests]]()  # for each call of an optimizer, the ranks of the owners
+        # For each checked call of an optimizer: the ranks whose shards it has stepped here, and their digests.
+        self._verified = list[tuple[list[int], Digests]]()
 
     def forget(self) -> None:
+        """Drop the digests of the optimizer steps that were checked since the last commit."""
         self._verified = []
 
     def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
@@ -70,7 +72,8 @@ class Neighbours:
             end_check()
             twins.remove()
 
-        # What the script does to its model meanwhile is a further input, which no twin gets.
+        # If the script uses its model within the optimizer's step, the copies miss that. Changing the digest of the
+        # inputs then keeps this worker out of the comparison.
         return StepCallbacks(at_end=end, on_use=lambda: digests.note((rank, "inputs"), 1))
 
     def verify(
@@ -107,7 +110,10 @@ class Neighbours:
         return [pending for _, digests in self._verified for pending in digests.pending_reads()]
 
     def wrong_steppers(self, reports: Sequence[Sequence[Any]]) -> tuple[str, ...]:
-        """Return the ids of the workers whose optimizers were outvoted, given the `step_digests` of all workers."""
+        """Return the ids of the workers whose optimizer steps disagree with the majority for the same inputs.
+
+        `reports` has the `step_digests` of each worker.
+        """
         self._verified = []
         ranks = outvoted([[StepDigests(*row) for row in report] for report in reports])
         if len(ranks) == len(reports) > 2:  # no processor is faulty in all workers at once

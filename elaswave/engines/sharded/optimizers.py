@@ -58,6 +58,7 @@ def shard_state(optimizer: torch.optim.Optimizer) -> None:
 
 
 def _sharded_like(parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
+    """Shard a full-size tensor like `parameter`; a sharded tensor or another subclass is returned as it is."""
     whole = _plain_if_replicated(tensor)
     if type(whole) is not torch.Tensor:
         return whole
@@ -86,7 +87,7 @@ class _OpenStep(NamedTuple):
 
     parameters: dict[int, nn.Parameter]
     states: dict[int, dict[str, Any] | None]
-    plain: list[nn.Parameter]  # keeps their ids
+    plain: list[nn.Parameter]  # kept alive, so that their ids stay valid
     callbacks: StepCallbacks
 
     def sharded_tensors(self) -> list[torch.Tensor]:
@@ -115,6 +116,7 @@ class RowwiseSteps:
             are_sharded = [*map(isinstance, group["params"], repeat(DTensor))]
             of_group = [*compress(group["params"], are_sharded)]
             stand_ins = plain_parameters(of_group)
+            # The stand-ins take the places of the sharded parameters; all others stay.
             group["params"][:] = map_either(are_sharded, group["params"], lambda _, new=stand_ins: new, list)
             sharded += of_group
             plain += stand_ins
@@ -146,7 +148,7 @@ class RowwiseSteps:
         """Give an optimizer its sharded parameters and state back, and call the step's `at_end`."""
         if not self._open_steps:
             return
-        step = self._open_steps.pop()  # none within a step that another one calls
+        step = self._open_steps.pop()  # empty if this step is nested in another one
         at_end, on_use = step.callbacks
         if on_use is not None:
             for tensor in step.sharded_tensors():

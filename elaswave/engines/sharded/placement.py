@@ -67,13 +67,14 @@ class Placement:
         """Adopt the grid for these workers, and return the groups that it needs, by their axes."""
         engine = self._engine
         if len(self.able_to_compute(worker_ids)) < len(worker_ids):
-            return {}  # these members won't compute
+            return {}  # a model-parallel group is incomplete
         grid = fit_grid(engine.script_grid, len(worker_ids))
         rank = worker_ids.index(self._loop.workers.own_id)
         engine.grid = grid
         engine.kept.grid = grid
         engine.kept.rank = rank
         engine.rounds.adopt(grid)
+        # With nothing but sharding, the group of all workers is enough.
         needed = () if grid.shards == grid.size else [axes for axes in grid.all_axes if axes != ALL]
         return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.ranks_along(axes, rank))) for axes in needed}
 

@@ -51,7 +51,7 @@ class Alone:
                 torch.frombuffer(bytearray(NOTHING), dtype=torch.uint8).repeat(len(x.view(-1)))[: x.numel()]
             )
         else:
-            x.fill_(len(NOTHING))  # perhaps the size of an object
+            x.fill_(len(NOTHING))  # torch sends an object's size before its bytes
 
     def shift(self, sends: Messages, receives: Messages) -> None:
         """Fill each receive with what was sent to the same rank if the sizes match, and otherwise with zeros.
@@ -84,7 +84,7 @@ class JobGroup(ElasticProcessGroup):
     def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
         self._weak_engine = weakref.ref(engine)  # torch's caches keep groups for good, and an engine keeps its model
-        self._alone = Alone(rank, size)
+        self._alone = Alone(rank, size)  # answers in place of the other workers while they can't
         self._thread = threading.get_ident()
         self._axes = axes
 
@@ -229,7 +229,7 @@ class JobGroup(ElasticProcessGroup):
         if operation != "barrier":
             self._engine.collectives.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:
-            return  # nobody hears it, and the others have passed these checks with their own meshes
+            return  # a replay sends nothing, and the other workers have passed these checks already
         if self._engine.loop.status.is_computing and self._axes not in ("", *self._engine.grid.inner_axes):
             reason = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "
@@ -241,7 +241,7 @@ class JobGroup(ElasticProcessGroup):
             )
             raise NotElastic("torch.distributed", operation, reason, remedy)
         if self._engine.loop.status.has_asked_for_main and not self._engine.loop.status.is_computing:
-            self._engine.ahead.must_wait = True  # it may pass on what only the main worker has
+            self._engine.ahead.must_wait = True  # it may send values that only the main worker has computed
         self._engine.ahead.must_wait |= self._engine.unsharded_tensors.writes
         if self._axes is None:
             reason = "is used with a group that isn't one of a device mesh"
@@ -249,6 +249,7 @@ class JobGroup(ElasticProcessGroup):
 
 
 def _for_each(operation: Callable[..., dist.Work], group: JobGroup, outputs: Any, inputs: Any, opts: Any) -> dist.Work:
+    """Run a collective on each pair of output and input in turn, in place of its coalesced form."""
     for output, given in zip(outputs, inputs, strict=True):
         operation(group, output, given, opts)
     return completed_work(list(outputs))

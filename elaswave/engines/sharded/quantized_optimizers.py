@@ -50,7 +50,7 @@ class Bitsandbytes:
     def __init__(self, optimizer: Any) -> None:
         BITSANDBYTES_SETTINGS.check()
         self._optimizer = optimizer
-        optimizer.is_paged = False  # it would keep the whole state of the first step for good
+        optimizer.is_paged = False  # paging would keep the unsharded state of the first step for good
 
     @contextmanager
     def stepping(self, wholes: UnshardedParameters) -> Iterator[None]:
@@ -67,6 +67,7 @@ class Bitsandbytes:
             for number, group in enumerate(optimizer.param_groups)
             for index, parameter in enumerate(group["params"])
         }
+        # bitsandbytes looks settings up by position, and the copies will have other positions.
         optimizer.get_config = lambda _, index, group: settings[group["params"][index]]
         yield
         del optimizer.get_config
@@ -107,6 +108,7 @@ class Torchao:
         return _in_parts({"step": torch.tensor(0.0), **{name: self._new_moment(whole, name) for name in names}})
 
     def _new_moment(self, whole: nn.Parameter, name: str) -> Any:
+        """Return a new moment for a parameter, as torchao makes it; only Adam's first moment is signed."""
         return self._optimizer._new_buffer(whole, name == MOMENTS[0])
 
 

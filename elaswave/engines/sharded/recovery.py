@@ -36,7 +36,7 @@ class Recovery:
         self._member = engine.member
         self._shards = engine.shards
         self._snapshots = engine.shards.snapshots
-        self._is_installed = False  # no `_reshard` has been interrupted since the last that was complete
+        self._is_installed = False  # the last resharding has run to its end
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
         """Reshard the state for the present members, if they may have changed. All that have the state call this.
@@ -65,7 +65,7 @@ class Recovery:
         engine = self._engine
         loop = self._loop
         vacancy = engine.vacancy
-        if vacancy.lacking:
+        if vacancy.lacking:  # a model-parallel group is incomplete
             self._open_vacancy()
             return
         is_inside_step = loop.is_in_step or loop.status.step_is_abandoned or loop.status.is_ending or vacancy.is_open
@@ -86,7 +86,7 @@ class Recovery:
         loop.ranks.sharded.review_interruptions([report["interruption"] for report in reports])
         if any(report["needs_all_ranks"] for report in reports):
             engine.endings.restart_for_evaluation()
-        if any(report["stranded"] for report in reports):
+        if any(report["stranded"] for report in reports):  # the failure has hit code that can't be repeated
             raise engine.endings.save_stranded()
         self._continue_script(reports, own_state, keeps_position=is_outside_steps and step_before == snapshot.step)
         self._is_installed = True
@@ -110,7 +110,7 @@ class Recovery:
         has_gone_back = loop.present_step is not None and loop.present_step.number > snapshot.step + 1
         step_goes_on = engine.swap.decide(reports) and step_fits and not has_gone_back
         goes_on_here = step_goes_on and interruption.is_within_batches
-        if goes_on_here and installer.has_same_place:
+        if goes_on_here and installer.has_same_place:  # this worker's shards are still the right ones
             end_passes(engine.kept.units)
             installer.go_live()
         elif goes_on_here or keeps_position:
@@ -188,9 +188,10 @@ class Recovery:
 
     @property
     def _commits_next(self) -> bool:
-        """Whether a commit follows this recovery: a step is repeated, or workers only join.
+        """Whether a new snapshot follows right after this recovery: a step is repeated, or workers only join.
 
-        A join doesn't count if a new worker's optimizer is to be checked, as that needs copies.
+        The recovery may then put off its copies to other workers. After a join it must not if some steps are rechecked
+        (`referee.share`), as checking a new worker's optimizer needs these copies.
         """
         loop = self._loop
         if (snapshot := self._snapshots.committed) is None:
@@ -213,7 +214,8 @@ class Recovery:
     def _open_vacancy(self) -> None:
         """Agree on the state to go back to while a model-parallel group is incomplete, without resharding it.
 
-        Where no replacement can join, that group leaves. If the job can't do without it, all restart.
+        The survivors then wait for a replacement. If the script reaches no place at which one can join, the rest of
+        that group leaves; if the job can't do without them, all workers restart or end.
         """
         engine = self._engine
         loop = self._loop

@@ -31,13 +31,13 @@ class ShardRanges(Sequence[Ranges]):
         self.unit_sizes = unit_sizes(leaves)
         self._offsets = [*accumulate((leaf.num_bytes * leaf.partners for leaf in leaves), initial=0)]
         self._matrices = [(leaf.partner_shape[0], leaf.row_bytes, leaf.partners) for leaf in leaves]
-        self._known = dict[int, Ranges]()
+        self._known = dict[int, Ranges]()  # the cache of `__getitem__`
 
     def __len__(self) -> int:
         return self._grid.num_parts
 
     def __getitem__(self, index: Any) -> Any:
-        part = range(len(self))[index]
+        part = range(len(self))[index]  # checks the index, and resolves a negative one
         if part not in self._known:
             self._known[part] = tuple(span for _, span in self.overlaps(part, self._grid.shards))
         return self._known[part]
@@ -89,6 +89,7 @@ def divided_anew(stored: ShardedLeaf, parameters: Sequence[ShardedLeaf]) -> Shar
 
 
 def grid_of_parts(num_parts: int, partners: int) -> Grid:
+    """Return a grid of `num_parts` workers without replicas, in model-parallel groups of `partners`."""
     return Grid(1, num_parts // partners, partners)
 
 
@@ -109,12 +110,14 @@ def transfers_of(
     old_grid = grid_of_parts(len(holders), grid.partners)
 
     def source_of(old_part: int, rank: int) -> str:
+        """Return the worker from which `rank` gets an old part: itself if it has that, else one of the holders."""
         its_holders = holders[old_part]
         replica, shard, _ = grid.coordinates(rank)
         return receivers[rank] if receivers[rank] in its_holders else its_holders[(replica + shard) % len(its_holders)]
 
     @lru_cache
     def served(old_part: int, new_part: int) -> list[str]:
+        """Return the other workers to which this one sends what an old part has of a new part."""
         ranks = [rank for rank in range(new_part, grid.size, grid.num_parts) if rank in receivers]
         return [receivers[rank] for rank in ranks if source_of(old_part, rank) == worker_id != receivers[rank]]
 

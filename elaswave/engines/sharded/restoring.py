@@ -45,6 +45,7 @@ def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
 
 def have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
     """Return whether some worker has a snapshot, beyond the initial state that its own script has made."""
+    # The initial state has a negative layout number, or cut.
     return any(cut >= 0 for report in reports for _, cut in report["agreed"])
 
 
@@ -58,7 +59,7 @@ class Restorer:
         self._shards = engine.shards
         self._snapshots = engine.shards.snapshots
         self._begins_later_training = engine.loop.workers.has_state
-        self.equal_to_files: list[int] = []  # frozen parameters, as this worker's script has made them
+        self.equal_to_files: list[int] = []  # numbers of the frozen parameters whose initial shards equal their files
 
     def offer_initial_state(self) -> None:
         """Let the state that the script has built serve as a snapshot, if this worker begins the training."""
@@ -85,7 +86,7 @@ class Restorer:
             why_lost = f"the snapshots of step {draft.step} don't have their digest, so a host's memory is faulty"
             if not any(gather_json(workers.group, snapshots.drop_damaged())):
                 raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
-        if decision.layout_epoch >= 0:
+        if decision.layout_epoch >= 0:  # it is negative for the script's initial state
             self._engine.headroom.decide(draft)
         if self._can_copies_wait(decision, reports):
             draft = replace(draft, routes=(), is_interim=True)
@@ -109,12 +110,13 @@ class Restorer:
         """Fetch the chosen state: its unsharded part, and this worker's shard in the present grid. Collective."""
         group = self._loop.workers.group
         key = decision.version, decision.layout_epoch
+        # A row of "has" describes a snapshot that the worker holds, and begins with its step and layout number (cut).
         offered = [next((row for row in report["has"] if tuple(row[:2]) == key), None) for report in reports]
         snapshot = self._snapshots.held().get(key)
         of_frozen: Mapping[int, int | None] = {
             number: shard.whole_digest for number, shard in self._shards.frozen.items()
         }
-        if snapshot is not None and snapshot.cut < 0:
+        if snapshot is not None and snapshot.cut < 0:  # the script's initial state
             of_frozen = dict.fromkeys(_in_files_of_all(reports))
             if self.equal_to_files:
                 snapshot = self._initial_snapshot(of_frozen)
@@ -161,7 +163,8 @@ class Restorer:
             shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards
         return ShardVersion(
             step=self._member.step,
-            cut=-grid.size,  # workers of several agents may have been told different numbers of workers
+            # A negative number marks an initial state. It has the size, as agents may have told different world sizes.
+            cut=-grid.size,
             writers=writers_of(self._member, -grid.size),
             grid=grid,
             own_part=own_part,

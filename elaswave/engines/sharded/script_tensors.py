@@ -54,6 +54,7 @@ class ScriptTensors:
         Libraries call it, too, and so do layers for their activations.
         """
         loop = self._engine.loop
+        # The script's call is the second frame; the first is that of the patched `to_local`.
         caller = None if loop.status.is_computing else next(islice(loop.script.frames(), 1, None), None)
         if caller is not None and is_of_script(caller.f_globals.get("__name__", "")):
             self.note_shard(shard)
@@ -66,7 +67,8 @@ class ScriptTensors:
     def inspect(self) -> None:
         """Warn, between two steps, of plain tensors that a failure or a resume would spoil.
 
-        Raises ConfigError for an average of shards, while the script can still fall back.
+        A tensor that has a local shard's shape and changes between steps is taken for a moving average of weights. That
+        raises NotElastic while a framework's script can still fall back to running as under torchrun.
         """
         loop = self._engine.loop
         before = self._seen

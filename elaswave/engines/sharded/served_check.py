@@ -47,12 +47,14 @@ class ServedCheck:
         engine = self._engine
         loop = self._loop
         has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.size
+        # the script counts something, such as tokens, over all batches first
         counts_first = loop.present_step is not None and loop.present_step._count_of is not None
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
         return not (engine.is_on_device or has_framework or counts_first or has_buckets or engine.grid.partners > 1)
 
     @property
     def _is_checking(self) -> bool:
+        """Whether the present round of batches is a check that only one worker computes."""
         engine = self._engine
         return engine.rounds.is_recheck and self._loop.status.is_computing and self._loop.rechecks.checker is not None
 
@@ -62,9 +64,10 @@ class ServedCheck:
         return self._is_serving or (self._is_checking and self._loop.status.open_batch is not None)
 
     def before_batches(self) -> None:
-        """Serve this worker's shards to the checker until its batch is over. Raises PeerLost.
+        """Send this worker's shards to the worker that recomputes a batch as a check, if any. Raises PeerLost.
 
-        On the checker itself this returns at once.
+        That worker, the checker, broadcasts the number of each FSDP2 unit that it needs, and None at the end. On the
+        checker itself this returns at once.
         """
         engine = self._engine
         rechecks = self._loop.rechecks
@@ -127,11 +130,12 @@ class ServedGather(Gather):
 
     def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
         super().__init__(engine, name)
-        self._module = weakref.ref(module)  # which holds this
+        self._module = weakref.ref(module)  # weak, as the module holds this object
 
     def __call__(
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> None:
+        """Gather the weights on the checking worker alone if such a check is on, and otherwise on all workers."""
         served_check = self._engine.served_check
         if not (served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor)):
             super().__call__(output_tensor, input_tensor, group, async_op)

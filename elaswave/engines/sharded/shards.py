@@ -50,14 +50,16 @@ class SplitState(NamedTuple):
 
 @lru_cache(maxsize=1 << 15)
 def _leaf_and_mark(sharding: Sharding, degrees: Degrees, number: int) -> tuple[ShardedLeaf, Any]:
+    """Return the description of a sharded tensor, and its placeholder as tensor `number` of a state."""
     leaf = leaf_for(sharding, degrees)
     return leaf, leaf.mark(number)
 
 
 def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | None = None) -> SplitState:
-    """Return a copy of a state with a mark in place of each sharded tensor, and these tensors in order.
+    """Return a copy of a state with a placeholder (mark) for each sharded tensor, and these tensors in order.
 
-    `frozen`: the numbers of parameters that are read from their files, by `memory_of`; these are only marked.
+    Plain tensors are cloned. `frozen` has the numbers of the parameters that are read from their files, keyed by
+    `memory_of`; these get a placeholder, but are left out of the tensors.
     """
     tensors = list[DTensor]()
     leaves = list[ShardedLeaf]()
@@ -141,6 +143,7 @@ def words_of(leaves: tuple[ShardedLeaf, ...], grid: Grid, part: int) -> tuple[to
 
 @lru_cache(maxsize=4)
 def _digested_pieces(word: torch.dtype, ranges: Ranges) -> tuple[Piece, ...]:
+    """Describe the ranges of a flat shard, in units of the dtype `word`, for `Digests.add_pieces`."""
     return tuple(Piece("", "", word, start, stop - start) for start, stop in ranges)
 
 
@@ -192,6 +195,7 @@ class LocalShards:
         return copy_in_pieces(torch.empty_like(rows, device=device), rows)
 
     def _typed(self, number: int, piece: torch.Tensor) -> torch.Tensor:
+        """View a `piece` of bytes with the dtype and local shape of tensor `number`."""
         return piece.view(self._leaves[number].dtype).view(self._shapes[number])
 
 
@@ -238,7 +242,8 @@ class ShardVersion:
 
     step: int
     cut: int
-    writers: str = ""  # see `CheckpointPart`; as of its making, since workers may save it from different views
+    # See `CheckpointPart`. It is fixed with the snapshot, as workers may be in different views when they save.
+    writers: str = ""
     grid: Grid
     own_part: int
     unsharded: Any
@@ -272,11 +277,12 @@ class ShardVersion:
 
     @property
     def key(self) -> tuple[int, int]:
+        """The step and the layout's number, which together identify this snapshot among the workers."""
         return self.step, self.cut
 
     @property
     def row(self) -> list[int]:
-        """The numbers that describe this snapshot to other members; see `newest`."""
+        """This snapshot as told to other workers: its `key`, the number of shards, the own shard, all held shards."""
         return [*self.key, self.layout.num_shards, self.own_part, *self.shards]
 
 

@@ -16,6 +16,7 @@ from elaswave.links.process_group import completed_work
 
 @cache
 def _stream_of(device: torch.device) -> torch.Stream:
+    """Return the device's high-priority stream for asynchronous collectives."""
     return torch.Stream(device, priority=-1)
 
 
@@ -52,8 +53,9 @@ class QueuedWork(dist.Work):
         return completed_work(self.result()).get_future()
 
     def __del__(self) -> None:
+        """If nobody has waited, make the original stream wait, so that it can't reuse the tensors' memory too soon."""
         if self._tensors is not None:
-            with suppress(RuntimeError):  # of a device that has failed
+            with suppress(RuntimeError):  # raised if the device has failed
                 self._origin.wait_event(self._done)
 
 

@@ -56,8 +56,8 @@ class Snapshots:
         self._workers = engine.loop.workers
         self.memory = ShardMemory(lambda: engine.member.device)
         self.committed: ShardVersion | None = None
-        self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
-        self._earlier: ShardVersion | None = None  # the same state in the old layout, while `committed` is interim
+        self._arriving: ShardVersion | None = None  # complete on this worker, but not known to be on all
+        self._earlier: ShardVersion | None = None  # the old layout's snapshot, while `committed` has no copies
         self.transit: Transit | None = None
 
     # -- what is held ------------------------------------------------------------------------------------------
@@ -104,7 +104,10 @@ class Snapshots:
         return len(intact) < len(snapshot.shards)
 
     def drop_interim(self) -> None:
-        """Drop the shard of an interim snapshot, so that its buffer can take the next step's shard."""
+        """Free the shard of a recovery's snapshot that has no copies, so that the next step can reuse its buffer.
+
+        The snapshot from before the recovery still protects that state.
+        """
         if self.committed is not None and self.committed.is_interim:
             self.committed = replace(self.committed, shards={})
 
@@ -190,7 +193,7 @@ class Snapshots:
             digests={part_of(owner): offers[owner].digest for owner in by_owner},
         )
         self._arriving = None if copies or pieces is not None else snapshot
-        # Unlike the ranks of the owners, their distances are the same for most holders, and so travel once.
+        # Tell all whose shards must be sent here, as distances in rank: equal reports travel only once.
         own_distances = sorted((owner - group.rank) % group.size for owner in copies)
         distances, wishes = zip(*gather_json(group, [own_distances, may_travel]), strict=True)
         holders = sorted(holder for holder in holders if (group.rank - holder) % group.size in distances[holder])
@@ -222,9 +225,9 @@ class Snapshots:
         return self._arriving is not None
 
     def await_arrival(self) -> bool:
-        """Wait for the snapshot in transit, and return `note_arrival`. Collective.
+        """Wait until the snapshot in transit is copied, and return whether it is intact on this worker. Collective.
 
-        This is for places where no batches have done the transit's reads.
+        Usually the vote after the next step's batches does this waiting.
         """
         assert self.transit is not None
         finish_reads(self.transit.pending_reads(), self._engine.member.mesh.read)

@@ -19,7 +19,7 @@ def wait_for_rank(member: Member) -> None:
     """Let a standby wait for its rank and its GPU, if it can't build its model without them."""
     # until the job has begun, a spare must build the initial shard of the rank that it takes
     member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
-    if has_fixed_places(member.run_folder):
+    if has_fixed_places(member.run_folder):  # with context or expert parallelism, the model depends on the rank
         member.wait_for_local_rank()
     if not this_worker.lacks_gpu:  # such a spare's GPU will have index 0
         _ = member.device  # a spare waits for its GPU here: `fully_shard` binds a model to the current one for good

@@ -59,7 +59,7 @@ def save_shards(
         on_complete()
 
     def save() -> None:
-        step = engine.member.step + engine.loop.is_in_step
+        step = engine.member.step + engine.loop.is_in_step  # within a step, that step's number
         checkpoints.of_script.note_saving(step)
         checkpoints.of_script.due_step = None
         if saver.has_part:
@@ -100,6 +100,7 @@ def _copy_part(
     of_others = {name: _state_without(other, digests) for name, other in others.items()}
     kept = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
     state = split_state({"kept": kept, "frozen": frozen, "others": of_others}, engine.grid.degrees)
+    # A manifest's names begin with the index of the kept object, and the model is the first.
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
     manifest = member.checkpoints.manifest(member, step, 0, shapes)
     own_part = engine.grid.part_of(engine.kept.rank)

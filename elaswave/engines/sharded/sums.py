@@ -81,6 +81,7 @@ def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: t
 
 
 def _unpadded(sums: torch.Tensor, shape: torch.Size) -> torch.Tensor:
+    """View the first elements of flat sums in a local shard's `shape`, which leaves out FSDP2's padding."""
     return sums.as_strided(shape, contiguous_strides(shape))
 
 
@@ -92,6 +93,7 @@ def axes_with_direct_sends(grid: Grid, nodes: Sequence[str], rank: int) -> list[
     """
 
     def suits(axes: str) -> bool:
+        """Return whether the group is on one node, or model parallelism has left each node one of its workers."""
         size, distance = grid.stride(axes)
         num_nodes = len({nodes[peer] for peer in grid.ranks_along(axes, rank)})
         return num_nodes == 1 or (num_nodes == size and distance > 1)
@@ -212,6 +214,7 @@ class ShardedSums(Scaled):
             self._add(addend)
 
     def _set_limits(self, num_batches: int) -> None:
+        """Leave room in the fixed-point sums for all gradients that so many batches add to one parameter."""
         super()._set_limits(self._grid().num_addends(num_batches))
 
     def accumulate(self, weight: float) -> None:
@@ -224,9 +227,9 @@ class ShardedSums(Scaled):
         return self._magnitudes.pending_reads()
 
     def expect(self, unit: Unit, *, counts: bool) -> bool:
-        """Note that FSDP2 will set `.grad` for a unit next; return whether the script may read none of these.
+        """Note that FSDP2 is about to set `.grad` for a unit, and return whether all of these will be unreadable.
 
-        `counts`: the step is valid; see `BatchGradients.expect`.
+        They are guarded only if the step `counts`, that is, no failure has made it invalid; see `BatchGradients`.
         """
         parameters = [part.sharded_param for part in unit.fsdp_params]
         summed = [parameter for parameter in parameters if id(parameter) in self._index]
@@ -261,7 +264,10 @@ class ShardedSums(Scaled):
 
     @torch.no_grad()
     def _add(self, addend: Addend) -> None:
-        """Reduce an addend over the shards and then over the replicas, and add the result to this worker's totals."""
+        """Sum one unit's gradients over the shards and then the replicas, and add the result to the step's totals.
+
+        Nothing is added if a worker fails meanwhile.
+        """
         rows, columns, weight = addend
         receiver_rounds = self._does_receiver_round(rows)
         if weight is not None and not receiver_rounds:
@@ -304,9 +310,10 @@ class ShardedSums(Scaled):
         ]
 
     def _does_receiver_round(self, rows: torch.Tensor) -> bool:
-        """Return whether these gradients are rounded by their receiver; all shards find the same.
+        """Return whether these gradients are sent as floats, and converted to fixed point by their receiver.
 
-        In an audit the senders round, as it compares what they have rounded with the sums.
+        All workers get the same answer. While the sums are checked for errors (audited), the senders convert, as the
+        check compares their integers with the sums.
         """
         if not self._is_exact or rows.is_cpu or len(rows) == 1:
             return False
@@ -321,9 +328,10 @@ class ShardedSums(Scaled):
             rows = rows.float()
         if weight == 1.0:
             return rows
-        return rows * rows.new_full((1,), weight, dtype=torch.float32)  # unlike a number, this widens them
+        return rows * rows.new_full((1,), weight, dtype=torch.float32)  # unlike a scalar, this promotes to float32
 
     def _add_to_totals(self, sums: dict[int, torch.Tensor]) -> None:
+        """Add sums, keyed by number of the parameter, to the step's totals; a parameter's first becomes its total."""
         if begun := [number for number in sums if number in self._totals]:
             torch._foreach_add_([self._totals[number] for number in begun], [sums[number] for number in begun])
         self._totals = sums | self._totals
@@ -393,7 +401,10 @@ class ShardedSums(Scaled):
         return own_sums
 
     def _add_to_audit(self, axis: str, addends: torch.Tensor, own_sums: torch.Tensor) -> None:
-        """Add the digests of one reduction to the audit. `addends` has a row for each worker along the axis."""
+        """Record digests of a reduction's inputs and result, which later tell whether a worker has added wrongly.
+
+        `addends` has a row for each worker along the axis.
+        """
         audit = self._audits.setdefault(axis, SumAudit(len(addends)))
         whole_row = [(0, len(own_sums))]
         for receiver, row in enumerate(addends):
@@ -405,8 +416,8 @@ class ShardedSums(Scaled):
     ) -> torch.Tensor:
         """Return the gradients as fixed-point numbers, or unchanged for fast sums.
 
-        This worker's totals are added to row `row_of_totals`, if given. A device rounds all in one launch, and keeps
-        the largest gradients until the vote.
+        This worker's totals are added to row `row_of_totals`, if given. Each parameter's largest gradient is noted, to
+        check the scales after the batches.
         """
         if not self._is_exact:
             return rows
@@ -468,9 +479,10 @@ class ShardedSums(Scaled):
         self._divisor = weight
 
     def reduce_audited(self, workers: CollectiveGroup, weight: float) -> SumDigests | None:
-        """Do as `reduce`, and return the digests of all reductions in the batches; None if none was audited.
+        """Do as `reduce`, and return the digests that tell whether a worker has added wrongly; None if unchecked.
 
-        These reductions leave out the other tensor-parallel partners among the `workers`.
+        They cover all reductions of the batches: what this worker has sent to each of the `workers`, and the sums that
+        it has made.
         """
         self.reduce(workers, weight)
         if not self._audits:
@@ -495,6 +507,7 @@ class ShardedSums(Scaled):
         for parameter in self.parameters:
             parameter.grad = None
         numbers = sorted(totals)
+        # Converting a few at a time frees their sums before the next means are allocated.
         length = max(1, math.ceil(len(numbers) / CONVERSIONS))
         for start in range(0, len(numbers), length):
             converted = numbers[start : start + length]
@@ -535,8 +548,8 @@ class MixedSums:
 
     def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
         self._both = (whole, sharded)
-        self.is_reduced = not whole.parameters
-        self._bound = len(whole.parameters)
+        self.is_reduced = not whole.parameters  # backward reduces the sharded gradients itself
+        self._bound = len(whole.parameters)  # the index of the first sharded parameter
         self.sharded_sums = sharded
         self.parameters = [*whole.parameters, *sharded.parameters]
         self.device = whole.device
@@ -547,6 +560,7 @@ class MixedSums:
     touched = property(lambda self: self._joined("touched"))
 
     def _joined(self, name: str) -> list[Any]:
+        """Return the per-parameter list `name` of the unsharded sums, followed by that of the sharded ones."""
         return [value for sums in self._both for value in getattr(sums, name)]
 
     def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
@@ -578,9 +592,11 @@ class MixedSums:
         sharded.sum_again()
 
     def prepare_batch(self) -> None:
+        """Prepare the sums of the unsharded parameters for a batch; the sharded ones need nothing."""
         self._both[0].prepare_batch()
 
     def pending_reads(self) -> list[PendingRead]:
+        """Return the reads from the device that the unsharded and the sharded sums still need."""
         return [*self._both[0].pending_reads(), *self.sharded_sums.pending_reads()]
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:
@@ -618,6 +634,7 @@ class _Unread(torch.Tensor):
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Skip the operation by which FSDP2 copies gradients into this buffer, and run all others."""
         return None if str(func) == "fsdp.chunk_cat" else super().__torch_function__(func, types, args, kwargs)
 
 
@@ -641,7 +658,10 @@ class Reduce(ReduceScatter):
         self._is_worthless = is_worthless
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        """Return an uninitialized buffer for the input or the output of a reduction."""
+        """Return an uninitialized buffer for the input or the output of a reduction.
+
+        On a CPU, the input of a batch whose results are discarded is a buffer that FSDP2 doesn't fill.
+        """
         of_output = dtype_if_reduced(self._unit, size[0])
         buffer = self._buffers.empty(int(size[0]), of_output or dtype, device)
         is_input = of_output is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
@@ -655,6 +675,7 @@ class Reduce(ReduceScatter):
         op: Any,
         async_op: bool = False,
     ) -> None:
+        """Add the gradients to the step's sums; the output, which becomes `.grad`, is zeroed if it may be read."""
         if not self._add(self._unit, input_tensor.view(group.size(), -1)):
             output_tensor.zero_()
 

@@ -40,15 +40,16 @@ class Swap:
         self._member = engine.member
         self.is_under_way = False
         self.has_communicated = False
-        self._agreements = 0  # when the step began
+        self._agreements = 0  # the workers' count of votes when the step began
         self._place_of_pass = list[tuple[CodeType, int]]()  # where the script has asked for the step's first batch
-        self._step: Step | None = None  # in a recovery: the one that a standby could take part in
-        self._tried_in = 0  # the last step in which one was waited for
-        self._was_too_slow = False
+        self._step: Step | None = None  # during a recovery, the step that a standby could join
+        self._tried_in = 0  # the last step in which the workers have waited for a standby
+        self._was_too_slow = False  # a standby has missed its deadline, so none is waited for again
 
     # -- in every step -----------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
+        """Reset what tells whether a standby could catch up within this step; see `can_be_followed`."""
         self.has_communicated = False
         self._agreements = self._loop.workers.agreements
         self._place_of_pass = []
@@ -120,7 +121,7 @@ class Swap:
             return False
         if not (member.has_committed_step and self.suits_job):
             return False
-        if member.client.newest_view.successor is not None:  # it comes only when all wait between two steps
+        if member.client.newest_view.successor is not None:  # a new main worker joins only between two steps
             return False
         return self._engine.shards.committed().step + 1 == self._step.number
 
@@ -134,7 +135,10 @@ class Swap:
         return 2 * [buffer_bytes(snapshot.leaves, snapshot.grid.shards)] if snapshot else []
 
     def admit_standbys(self) -> None:
-        """Wait for the replay of new members and admit them, if they fill all places; all with the state call this."""
+        """Wait until the new members have replayed the past steps, and admit them to the interrupted step.
+
+        This happens only if they replace all failed workers. All workers that have the state call it.
+        """
         loop = self._loop
         member = self._member
         size = member.world().size
@@ -166,7 +170,10 @@ class Swap:
         }
 
     def decide(self, reports: Sequence[Mapping[str, Any]]) -> bool:
-        """Return whether the interrupted step goes on: all members are within its batches, or can come there."""
+        """Return whether the interrupted step goes on: all members are within its batches, or can come there.
+
+        `reports` has each member's `report`. A new worker joins the step only if all survivors allow that ("leads").
+        """
         of_older = [report for report in reports if not report["new"]]
         if not of_older:
             advice = self._member.checkpoints.advice()

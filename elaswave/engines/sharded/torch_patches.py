@@ -76,7 +76,7 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
         result = handler(*arguments, **options)
         if result is not NotImplemented:
             return result
-        del _handlers()[operation]
+        del _handlers()[operation]  # so that the call below reaches torch's own implementation
         try:
             return operation(*arguments, **options)
         finally:
@@ -86,7 +86,7 @@ def _handle(operation: Any, handler: Callable[..., Any]) -> None:
 
 
 def draw_as_one() -> None:
-    """Let functions of `nn.init` draw for a sharded parameter as for an unsharded one, and keep the local shard.
+    """Let `nn.init` generate the random values of a whole sharded parameter, and keep the local shard's.
 
     On a CPU, torch would give every worker the same random numbers for its shard.
     """
@@ -287,6 +287,7 @@ def replace_gathers(gathers: Gathers) -> None:
 
     def save(*arguments: Any, **options: Any) -> Any:
         _among_workers(options)
+        # There is no result if nothing was written, as after a failure, but torch's callers expect one.
         return gathers.write_checkpoint(partial(_save, *arguments, **options)) or Metadata({})
 
     def load(*arguments: Any, **options: Any) -> None:
@@ -302,7 +303,7 @@ def replace_gathers(gathers: Gathers) -> None:
 
 
 def _among_workers(options: dict[str, Any]) -> None:
-    """Let a distributed checkpoint use the workers' group, if a framework's script has given one of its ranks."""
+    """Remove a `process_group` option that is not one of the job's groups, so that the default group is used."""
     if not isinstance(options.get("process_group"), ElasticProcessGroup):
         options.pop("process_group", None)
 

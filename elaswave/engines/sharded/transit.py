@@ -105,9 +105,10 @@ class Transit:
         self._chunks = chunks_of(ranges, self._chunk_bytes // self._word.itemsize)
         self._stages = [self._new_stage() for _ in range(NUM_STAGES)]
         self._receiving_stages = {owner: self._new_stage() for owner in copies}
-        self._emptied: list[list[torch.Event]] = [[] for _ in self._stages]
+        self._emptied: list[list[torch.Event]] = [[] for _ in self._stages]  # per staging buffer: when it is free again
 
     def _new_stage(self) -> torch.Tensor:
+        """Allocate a staging buffer for one chunk on the device."""
         return scratch(self._stage_bytes, torch.uint8, self._device)
 
     def queue(self, num_due: int) -> None:
@@ -144,7 +145,7 @@ class Transit:
             torch.cat([pieces[part.piece][width * part.start : width * part.stop] for part in slices], out=stage)
 
     def _keep(self, stage: torch.Tensor, slices: Sequence[Slice], target: torch.Tensor) -> None:
-        """Queue the copy of a stage to the host, and its digest if the transit is checked."""
+        """Queue the copy of a staging buffer to `target` on the host, and its digest if the transit is checked."""
         if not slices:
             return
         copy_in_pieces(target, stage, non_blocking=True)
@@ -153,7 +154,10 @@ class Transit:
             self._digests.add("", ranges, {"": stage.view(self._word)})
 
     def _exchange(self, stage: torch.Tensor, span: slice) -> torch.Event:
-        """Send a stage to the holders and receive the owners' chunks; return the event after which it is sent."""
+        """Send a staged chunk to the holders of this worker's shard, and receive that `span` of the shards it holds.
+
+        Returns the event after which the staging buffer can be reused.
+        """
         assert self._holders is not None
         targets = {owner: copy[span] for owner, copy in self._copies.items() if len(copy) > span.start}
         receives = {owner: self._receiving_stages[owner][: len(target)] for owner, target in targets.items()}

@@ -58,10 +58,11 @@ class Twins:
         copies: Mapping[int, LocalShards],
         gradients: Mapping[int, LocalShards],
     ) -> None:
+        """Add to the optimizer a copy (twin) of each neighbour's shard of the `parameters`, with gradient and state."""
         self._optimizer = optimizer
         self.parameters = {owner: dict[int, nn.Parameter]() for owner in copies}
         group_of = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
-        shared_states = list[dict[str, Any]]()  # of the twins; what isn't sharded is still their parameters'
+        shared_states = list[dict[str, Any]]()  # each twin's unsharded optimizer state, which is cloned below
         twins = list[tuple[nn.Parameter, Mapping[Any, torch.Tensor]]]()
         for index, parameter in enumerate(parameters):
             state = optimizer.state.get(parameter, {})
@@ -81,6 +82,7 @@ class Twins:
                 optimizer.state[twin] = state | rows
 
     def remove(self) -> None:
+        """Take the copies of the neighbours' shards out of the optimizer again."""
         twins = {twin for of_owner in self.parameters.values() for twin in of_owner.values()}
         for group in self._optimizer.param_groups:
             group["params"][:] = [parameter for parameter in group["params"] if parameter not in twins]

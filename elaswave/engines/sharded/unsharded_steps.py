@@ -67,7 +67,8 @@ class UnshardedSteps:
         self._engine = engine
         self._hooks = dict[Optimizer, tuple[Any, Any]]()
         self._quantizers = dict[Optimizer, Quantizer]()
-        self._endings = list[Callable[[], None]]()  # several if a step calls that of its base class
+        # Functions that end the steps in progress; there are several if `step` calls that of its base class.
+        self._endings = list[Callable[[], None]]()
         self._early_hook = register_optimizer_step_pre_hook(self._before_hooks)
 
     def close(self) -> None:
@@ -135,8 +136,9 @@ class WholeStep:
             for parameter in _sharded_parameters(optimizer)
             if parameter.requires_grad or parameter.grad is not None
         ]
+        # The rank that steps each parameter.
         self._steppers = assign([parameter.numel() for parameter in self._parameters], self._grid.size)
-        self._wholes = dict[int, nn.Parameter]()  # by number among `_parameters`
+        self._wholes = dict[int, nn.Parameter]()  # unsharded copies stepped here, by index in `_parameters`
         self._after_step = ExitStack()
 
     def begin(self) -> None:
@@ -230,7 +232,10 @@ class WholeStep:
     def _adopt_outline(
         self, parameter: nn.Parameter, outline: Sequence[tuple[str, torch.dtype | None, Any]]
     ) -> list[tuple[str, torch.Tensor]]:
-        """Give a parameter a state with this outline, and return its sharded tensors, which are still to be filled."""
+        """Give a parameter a new optimizer state, and return its sharded tensors, which are still to be filled.
+
+        An entry of `outline` is (name, dtype, None) for a sharded tensor, and otherwise (name, None, value).
+        """
         before = self._optimizer.state.pop(parameter, {})
         state = dict[str, Any]()
         for name, dtype, value in outline:
@@ -271,7 +276,7 @@ class Transfer:
         self._rank = rank
         self._sends = list[tuple[int, torch.Tensor]]()
         self._receives = list[tuple[int, torch.Tensor]]()
-        self._copies = list[tuple[torch.Tensor, torch.Tensor]]()  # targets and sources, when all has arrived
+        self._copies = list[tuple[torch.Tensor, torch.Tensor]]()  # (target, source), copied after the receives
 
     def gather(self, sharded: torch.Tensor, ranks: Sequence[int]) -> torch.Tensor:
         """Plan to gather a tensor on these ranks, and return the tensor that `run` fills; empty on other ranks."""
@@ -324,6 +329,7 @@ class Transfer:
 
 
 def _on(device: torch.device, messages: Sequence[tuple[int, torch.Tensor]]) -> Iterator[tuple[int, torch.Tensor]]:
+    """Yield the non-empty messages, (rank, tensor), whose tensors are on this device, flattened."""
     return ((rank, tensor.view(-1)) for rank, tensor in messages if tensor.device == device and tensor.numel())
 
 

@@ -72,6 +72,7 @@ class UnshardedTensors:
 
     @property
     def has_others(self) -> bool:
+        """Whether there are other workers to communicate with, which is so once the first loop has begun."""
         return self._engine.has_begun
 
     def is_sharded(self, tensor: torch.Tensor) -> bool:
@@ -150,7 +151,7 @@ class UnshardedTensors:
             return {*workers.ids[:1]} if only_first_gets else set(), work()
 
         receivers, result = self._surviving(attempt)
-        while not receivers <= {*workers.ids}:  # lost while all agreed that the call is complete
+        while not receivers <= {*workers.ids}:  # the only worker that got the tensors has failed since
             receivers, result = self._surviving(attempt)
         self.receivers |= receivers
         return result
@@ -182,19 +183,20 @@ class UnshardedTensors:
     def _surviving(self, work: Callable[[], Result]) -> Result:
         """Run `work` together with the others; outside of steps, repeat it until no member fails in it."""
         engine = self._engine
+        # Just run it if an outer call or a loop over batches handles failures, or if no other worker answers.
         if (
             self.repeats
             or engine.loop.assignment.all_batches
             or not (engine.is_live or engine.loop.replay.is_following)
         ):
             return work()
-        engine.loop.close_left_step()
+        engine.loop.close_left_step()  # ends a step that the script has left, as by `break`
         if engine.loop.is_in_step or not engine.is_live:
             return work()
 
         def attempt() -> Result:
             result = work()
-            engine.after_batch()
+            engine.after_batch()  # raises PeerLost if a member has failed
             return result
 
         self.repeats = True
@@ -205,6 +207,7 @@ class UnshardedTensors:
 
 
 def _each(by_row: Callable[[torch.Tensor], torch.Tensor], tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Apply `by_row`, which gives a number for each row, to all tensors, and concatenate the results."""
     return torch.cat([*map(by_row, tensors)])
 
 
@@ -225,6 +228,7 @@ def _power_sums(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
 
 
 def _power_sums_of(rows: torch.Tensor, order: float) -> torch.Tensor:
+    """Return for each row of a tensor the sum of its absolute values to the power of `order`."""
     if order != 2 or rows.dtype is torch.float64:
         return _row_sums(rows.double().abs().pow(order))
     values = flat(rows).float()
@@ -240,6 +244,7 @@ def _exact_terms(values: np.ndarray) -> list[float]:
     """Return a few numbers that have exactly the same sum as `values`, so that workers can add without rounding."""
     if not np.isfinite(values).all():
         return np.unique(values[~np.isfinite(values)]).tolist()
+    # Split each value into its high and low bits: halves with the same exponent add up without rounding.
     mantissas, exponents = np.frexp(values)
     high = np.ldexp(np.trunc(np.ldexp(mantissas, HALF_BITS)), exponents - HALF_BITS)
     bins = exponents - exponents.min(initial=0)
@@ -247,6 +252,7 @@ def _exact_terms(values: np.ndarray) -> list[float]:
     rest = terms[terms != 0].tolist()
     if not math.isfinite(sum(map(abs, rest))):
         return rest
+    # Take out the rounded sum again and again, until no remainder is left.
     rounded_sums = list[float]()
     while rounded := math.fsum(rest):
         rounded_sums.append(rounded)

@@ -38,9 +38,9 @@ class UnshardedWeights:
         self._buckets = list[Bucket]()
         self._masters = list[Master]()
         self._gradients = defaultdict[int, dict[Master, torch.Tensor]](dict)  # by bucket, until it is reduced
-        self._num_trained = list[int]()  # by bucket
+        self._num_trained = list[int]()  # the number of trained parameters in each bucket
         self._in_flight: torch.Tensor | None = None  # what the stream for reductions may still read
-        self._is_gather_deferred = False
+        self._is_gather_deferred = False  # a recovery has left the gather of the weights to the next step
         self._gradient_hooks = dict[Master, RemovableHandle]()
         self._step_hook = register_optimizer_step_post_hook(self._after_optimizer)
 
@@ -49,6 +49,7 @@ class UnshardedWeights:
             hook.remove()
 
     def before_loop(self) -> None:
+        """Collect the kept models' master weights, bring them up to date, and hook their gradients."""
         self._buckets = [unit for _, unit in self._engine.kept.units if isinstance(unit, Bucket)]
         self._masters = [master for bucket in self._buckets for master in bucket.fsdp_params]
         self.adopt_changes()
@@ -69,6 +70,7 @@ class UnshardedWeights:
         ]
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Copy what the script has changed in the weights into the masters that this optimizer is about to step."""
         for master in self._masters_in(optimizer):
             master.adopt_changes()
 
@@ -104,6 +106,7 @@ class UnshardedWeights:
             self._gather_stale()
 
     def before_step(self) -> None:
+        """Gather the unsharded weights now if the last recovery has put that off."""
         if self._is_gather_deferred:
             self._engine.collectives.communicate(self.after_restoring)
 
@@ -169,7 +172,7 @@ class UnshardedWeights:
         """
         engine = self._engine
         while rows := engine.collectives.communicate(lambda: gather_rows(engine.loop.workers.group, [ready])):
-            (number,) = max(rows)
+            (number,) = max(rows)  # of the buckets that are ready on some worker, the last in the model
             if number != NO_BUCKET:
                 self._reduce(number, is_ready=number == ready)
             if number == ready:
@@ -192,6 +195,7 @@ class UnshardedWeights:
         self._engine.ahead.after_collective()
 
     def _await_reduction(self) -> None:
+        """Make the present stream wait for the queued reduction, and release its input."""
         self._device_module.current_stream().wait_stream(self._stream)
         self._in_flight = None
 

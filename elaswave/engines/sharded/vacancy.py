@@ -39,7 +39,7 @@ class Vacancy:
         self._member = engine.member
         self.plan: RestorePlan | None = None
         self.members: tuple[str, ...] = ()
-        self._node_ids = set[str]()  # when all groups were last complete
+        self._node_ids = set[str]()  # the job's nodes when all groups were last complete
 
     @property
     def is_open(self) -> bool:
@@ -47,6 +47,7 @@ class Vacancy:
         return self.plan is not None
 
     def open(self, plan: RestorePlan) -> None:
+        """Begin the wait for a replacement; `plan` names the state that the present workers go back to."""
         self.plan = plan
         self.members = self._loop.workers.ids
 
@@ -58,7 +59,7 @@ class Vacancy:
         self._node_ids = {*self._engine.shards.snapshots.nodes()}
 
     def served_parts(self) -> ServedParts | None:
-        """Return the parts of a checkpoint that this worker writes during a vacancy; None if there is no vacancy."""
+        """Return the checkpoint parts that this worker writes while a model-parallel group is incomplete, else None."""
         if self.plan is None:
             return None
         numbers = [part for part, server in enumerate(self.plan.servers) if server == self._loop.workers.own_id]
@@ -102,7 +103,7 @@ class Vacancy:
         if engine.shards.sharded_for and (
             has_left_steps or engine.interruption.is_stranded or engine.unsharded_tensors.repeats
         ):
-            last_step = -1
+            last_step = -1  # the script reaches no such place any more
         else:
             last_step = loop.epochs.last_step - 1 if loop.epochs.ends_with_data else sys.maxsize
         return {

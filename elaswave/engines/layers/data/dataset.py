@@ -117,6 +117,7 @@ class MaskedDataset:
         return f"{self._tokens.identity()}-masked-{self._num_masked}"
 
     def _masked_positions(self, index: int) -> list[int]:
+        """Return the positions to mask in sample `index`; they are pseudo-random, and the same each time."""
         return sorted(permute(i, self._sequence_length, mix(index)) for i in range(self._num_masked))
 
 
@@ -127,6 +128,7 @@ class TaskSequence:
     """The samples of all tasks, one after the other. Each task is (first step, data); the first begins with step 1."""
 
     def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
+        """Join the data sets of `tasks`, each (first step, data); raise ConfigError unless their samples are alike."""
         self._first_steps = [step for step, _ in tasks]
         self._datasets = [data for _, data in tasks]
         self._first_samples = list(accumulate((len(dataset) for dataset in self._datasets), initial=0))
@@ -227,7 +229,8 @@ def _split_task(dataset: Dataset, count: int) -> tuple[Dataset, Dataset]:
     if getattr(dataset, "in_order", False):
         why = "nothing can be held out of a stream; give data with __len__ and __getitem__, and without in_order"
         raise ConfigError("data.held_out", count, why)
-    is_text = isinstance(dataset, TokenDataset | MaskedDataset)  # whose neighbouring samples give each other away
+    # Neighbouring samples of a text are alike, so a text's end is held out rather than a random choice.
+    is_text = isinstance(dataset, TokenDataset | MaskedDataset)
     return hold_out(dataset, count, is_shuffled=not is_text)
 
 
@@ -263,6 +266,7 @@ def _open_custom(config: Config, source: str) -> Dataset:
 
 
 def _open_masked(model: Model) -> Dataset:
+    """Return the built-in data for masked language models: the bytes of Python's standard library."""
     if model.sequence_length < 2:
         why = "masked data needs at least 2: one stays visible"
         raise ConfigError("model.sequence_length", model.sequence_length, why)

@@ -38,6 +38,7 @@ class Subset:
         return f"{self.whole.identity()}-{self._positions.start}-{self._positions.stop}"
 
     def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
+        """Let the whole data set make the batch of these samples, keeping the seeds that come with their ids."""
         indices = [self._index_in_whole(index) for index in ids]
         return self.whole.batch(SampleIds(indices, ids.seed, ids.first) if isinstance(ids, SampleIds) else indices)
 

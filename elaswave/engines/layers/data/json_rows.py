@@ -35,6 +35,7 @@ def extract_column(files: Iterable[tuple[Path, Path]], column: str, target: Path
 
 
 def _rows(file: Path, in_utf8: Path) -> Iterator[dict[str, Any]]:
+    """Yield the JSON objects in `in_utf8`, the UTF-8 text of the user's `file`, which errors name."""
     with in_utf8.open(encoding="utf-8") as text:
         for number, row in enumerate(_values(file, text), 1):
             if not isinstance(row, dict):

@@ -47,6 +47,7 @@ def sample_ids(
 def permute(index: int, size: int, key: int) -> int:
     """Return the image of `index` under the pseudo-random permutation of range(size) that `key` selects."""
     half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
+    # The network permutes a larger range, so it is applied again until the result is below `size`.
     while True:
         index = _feistel(index, half_bits, key)
         if index < size:

@@ -87,6 +87,7 @@ def wrapper_format(file: Path) -> str:
 
 
 def is_text(file: Path) -> bool:
+    """Return whether a file begins like a text: in another known encoding than UTF-8, or without control characters."""
     with file.open("rb") as opened:
         start = opened.read(SNIFFED_BYTES)
     return detect(start)[1] != "utf-8" or not any(byte in CONTROLS for byte in start)
@@ -185,7 +186,7 @@ class TableColumn:
         if not filled:
             raise ConfigError("data.path", self.name, "it has no rows")
         if _is_separator_hint(filled[0]):
-            return filled[0].strip("\n")[4:5] or SEPARATORS[0], False
+            return filled[0].strip("\n")[4:5] or SEPARATORS[0], False  # the character after "sep="
         for line in filled:
             for separator in SEPARATORS:
                 names = _cells(line, separator)

@@ -146,11 +146,14 @@ class MapDataset(CollatedDataset):
         return len(self._dataset)
 
     def identity(self) -> str:
+        """Return a digest of the data set's length and a few evenly spaced samples."""
         size = len(self)
         probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
         return self._load(probes, lambda samples: self.digest(size, samples))
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
+        """Load these samples, seeding the random generators for each, and return `use` of their list."""
+
         def make(seed_sample: SeedSample) -> Any:
             samples = []
             for position, index in enumerate(ids):
@@ -175,11 +178,11 @@ class StreamDataset(CollatedDataset):
         super().__init__(dataset, collate)
         self._num_kept_max = max(PROBES, STEPS_KEPT * train_batch_size)
         self._seed = seed
-        self._kept: OrderedDict[int, Any] = OrderedDict()
+        self._kept: OrderedDict[int, Any] = OrderedDict()  # the most recent samples, by their index in the stream
         self._stream: Iterator[Any] = iter(())
         self._next_index = 0
         self._identity = ""
-        # a stream cannot always be read again, so it's too late to seed once it has drawn
+        # A stream may be readable only once, so all generators are seeded before it first uses one.
         self._loading = SeededLoading(always=True, never=_draws_nothing(dataset))
         self.sample(0)
         if self._collate is not default_collate:
@@ -207,6 +210,7 @@ class StreamDataset(CollatedDataset):
             seed_sample(ids[0])  # for draws during collation
             return use([self._kept[index] for index in ids])
 
+        # With these empty ids, `seed_sample` takes a sample's index in the whole stream.
         return self._loading.load(SampleIds((), self._seed, 0), make)
 
     def _read_from_start(self, seed_sample: SeedSample) -> None:
@@ -224,7 +228,7 @@ class StreamDataset(CollatedDataset):
         if self._kept:
             self.check_sample(self._kept[0])
             identity = self.digest(0, list(self._kept.values()))
-            if identity == (self._identity or identity):
+            if identity == (self._identity or identity):  # the first reading, or the same samples again
                 self._identity = identity
                 return
         elif not self._identity:

@@ -70,6 +70,7 @@ class _HardwareBackend:
         return self._ranges[device]
 
     def reset(self) -> None:
+        """Restore the original clocks, and end the process that would have done so after a crash."""
         if self._restorer is not None:
             self._restore()
             atexit.unregister(self._at_exit)
@@ -211,6 +212,7 @@ class Nvml(_HardwareBackend):
             return self.range_mhz(device)[-1]
 
     def set(self, device: int, mhz: int) -> int:
+        """Lock the GPU at the allowed clock nearest to `mhz`, and return that; if refused, return the earlier one."""
         target = nearest(self.range_mhz(device), mhz)
         if self._locked_mhz.get(device) != target:
             try:
@@ -229,6 +231,7 @@ class Nvml(_HardwareBackend):
         self._locked_mhz[device] = mhz
 
     def _restoring_orders(self) -> list[Order]:
+        """Return the order by which the restorer process unlocks these GPUs' clocks after a crash."""
         return [{"nvml": list(self._handles)}]
 
     def _restore(self) -> None:
@@ -311,6 +314,7 @@ class Simulated:
         return self._range
 
     def set(self, device: int, mhz: int) -> int:
+        """Apply the nearest offered clock to `mhz` or the device's cap, and return it; a cap of 0 refuses all."""
         if device < 0:
             raise ConfigError("device", device, "use an index from 0")
         cap = self._caps.get(device)

@@ -76,7 +76,7 @@ def main() -> None:
     """Wait until the parent process has ended, and then carry out the orders."""
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGPIPE):
         signal.signal(number, signal.SIG_IGN)
-    os.write(1, b"r")
+    os.write(1, b"r")  # tells the parent that this process is ready
     parent, watch, orders = sys.argv[1:]
     select.select([int(watch)], [], [])
     while os.getppid() == int(parent):  # without pidfds, the watch is readable before the end

@@ -24,7 +24,7 @@ class Throttle:
         self._highest_mhz = highest_mhz
         self._clock = clock
         self._sleep = sleep
-        self._owed_s = 0.0  # negative after a sleep that ended late, which would add up over many short passes
+        self._owed_s = 0.0  # sleep still due; negative after oversleeping, so that errors don't add up
 
     @contextmanager
     def at(self, mhz: int, device: torch.device) -> Iterator[None]:

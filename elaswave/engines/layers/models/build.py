@@ -144,6 +144,7 @@ class PretrainedModel:
         return layer
 
     def _name_in_file(self, spec: LayerSpec, name: str) -> str:
+        """Return the name under which a layer's parameter is stored; a tied one has that of its first use."""
         return self._shared_names.get((spec.name, name), f"{spec.name}.{name}")
 
     def _build_with_adapters(self, spec: LayerSpec, *, first: bool) -> nn.Module:
@@ -185,6 +186,7 @@ class Adapted(nn.Module):
         return *parts, own_penalty if earlier_penalty is None else earlier_penalty + own_penalty
 
     def _penalty(self) -> torch.Tensor:
+        """Return this layer's EWC penalty, (1,), from the importances that its buffers hold."""
         fisher = {f"{name}.weight": self.get_buffer(f"importance_{n}") for n, name in enumerate(self._adapters)}
         return penalty(self._adapters, fisher, self._strength).reshape(1)
 

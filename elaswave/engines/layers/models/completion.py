@@ -32,7 +32,7 @@ def complete(config: Config, run_folder: Path | None = None) -> Config:
     if not COMMIT.fullmatch(model.revision) and (commit := _earlier_commit(config, run_folder)):
         model = model.model_copy(update={"revision": commit})
     if hub.is_on_hub(model):
-        model = model.model_copy(update={"revision": hub.folder_of(model).name})
+        model = model.model_copy(update={"revision": hub.folder_of(model).name})  # the cache names folders by commit
     if model.vocabulary == BYTE_VOCABULARY:
         model = model.model_copy(update={"vocabulary": _vocabulary_of(model)})
     data = config.data
@@ -64,7 +64,8 @@ def _takes_own_tokenizer(model: Model, given_vocabulary: int) -> bool:
     Raises ConfigError if the model needs a tokenizer, and has none.
     """
     has_tokenizer = hub.tokenizer_of(model).is_file()
-    if given_vocabulary == model.vocabulary:  # with a folder, such a config means bytes, and so do its checkpoints
+    # A config that names a local model's vocabulary itself asks for bytes, and its checkpoints were trained on them.
+    if given_vocabulary == model.vocabulary:
         return has_tokenizer and hub.is_on_hub(model)
     if not has_tokenizer:
         remedy = f"name one in data.tokenizer, or set model.vocabulary = {model.vocabulary} for bytes or token ids"
@@ -76,7 +77,7 @@ def _vocabulary_of(model: Model) -> int:
     file = hub.folder_of(model) / hub.CONFIG_FILE
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         return int(json.loads(file.read_bytes())["vocab_size"])
-    from elaswave.engines.layers.models.huggingface import read_config  # takes seconds, but knows every form
+    from elaswave.engines.layers.models.huggingface import read_config  # slow to import, but reads any config
 
     return read_config(model).get_text_config().vocab_size
 

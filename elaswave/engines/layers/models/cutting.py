@@ -158,6 +158,7 @@ class ModuleLayer(nn.Module):
         if self._has_router_loss:
             shell.loss_function = _zero_loss
         owner = shell.get_submodule(name)
+        # Share the module's own tables, so that this layer has its parameters and buffers under the same names.
         self._parameters = owner._parameters
         self._buffers = owner._buffers
         self._non_persistent_buffers_set = owner._non_persistent_buffers_set
@@ -226,7 +227,7 @@ def _zero_loss(logits: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor
 def _check_nothing_between_layers(model: Any, parts: PartNames) -> None:
     """Check that the model without its layers returns its input, also in training."""
     x = _test_activations(model)
-    trunk = shell_of(model, parts, "").base_model
+    trunk = shell_of(model, parts, "").base_model  # no layer has this name, so all pass their input through
     set_training(trunk, True)
     with torch.random.fork_rng(devices=[]):
         if not torch.equal(trunk(inputs_embeds=x, use_cache=False).last_hidden_state, x):
@@ -241,6 +242,7 @@ def _check_head(model: Any, parts: PartNames) -> None:
 
 
 def _test_activations(model: Any) -> torch.Tensor:
+    """Return arbitrary hidden states of three tokens, (1, 3, width), to try a cut of the model with."""
     width = model.get_output_embeddings().weight.shape[1]
     return torch.linspace(-2, 2, 3 * width).view(1, 3, -1)
 

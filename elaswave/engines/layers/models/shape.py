@@ -23,12 +23,13 @@ def _transformer(config: Model, *, tied: bool) -> Profile:
     """
     width = config.width
     tokens = config.vocabulary * config.width
-    matrices = 12 * width**2
+    matrices = 12 * width**2  # of a block: 4 for attention, 8 for the feed-forward network
     products = [0, *[matrices] * config.layers, tokens]
     small = SMALL_SHARE * max(products)
+    # A block's biases and norms have 13 * width elements, and the head's norm has 2 * width.
     sizes = [tokens + config.sequence_length * width, *[matrices + 13 * width] * config.layers, 2 * width + tokens]
     users: list[tuple[int, ...]] = [(layer,) for layer in range(len(sizes))]
-    if tied:
+    if tied:  # the shared token matrix is a unit of its own, used by the first and the last layer
         sizes = [sizes[0] - tokens, *sizes[1:-1], sizes[-1] - tokens, tokens]
         users.append((0, config.layers + 1))
     return Profile(costs=tuple(product + small for product in products), unit_elements=tuple(sizes), users=tuple(users))

@@ -58,6 +58,7 @@ def copy_of(
             hooks = vars(submodule).get(name)
             if hooks is None:
                 continue
+            # Hooks that are bound to a part of the module are copied with it; all others are shared.
             outside = {id(hook): hook for hook in hooks.values() if not inside & _bound_to(hook)}
             memo |= outside
             if len(outside) == len(hooks):
@@ -66,7 +67,7 @@ def copy_of(
     copied = copy.deepcopy(module, memo)
     vars(copied).pop(ABSENT, None)
     for submodule in copied.modules():
-        if submodule._is_full_backward_hook is None:  # the kind of backward hook that may still be registered
+        if submodule._is_full_backward_hook is None:  # so that a full backward hook works if one is registered later
             submodule._is_full_backward_hook = True
     return copied
 
@@ -158,6 +159,7 @@ class SkipInit(TorchFunctionMode):
 
 
 def _is_in_place(func: Any) -> bool:
+    """Return whether a torch function writes a tensor's values, judging by its trailing underscore."""
     name = func.__name__
     return name.endswith("_") and not name.endswith("__") and func not in _METADATA_OPERATIONS
 
@@ -231,7 +233,7 @@ class ListedModules:
         return self._frozen_digests is not None
 
     def freeze_buffers(self) -> None:
-        """Declare that all members have these buffers; from now on they are constants."""
+        """Record the buffers' digests once all members have the same buffers; they must not change afterwards."""
         self._frozen_digests = self._digests_by_layer()
 
     def buffers_digest(self) -> str:
@@ -246,6 +248,7 @@ class ListedModules:
         return self._frozen_digests.get(number) != self._digests_by_layer(number).get(number)
 
     def _digests_by_layer(self, *numbers: int) -> dict[int, str]:
+        """Return a digest of the buffers of each of these layers, by default of all; none for layers without any."""
         by_layer = {number: list(self.modules[number].buffers()) for number in numbers or self.modules}
         return {
             n: digest_of_text("".join(map(digest_of_tensor, buffers))) for n, buffers in by_layer.items() if buffers

@@ -157,6 +157,7 @@ class DeviceMessages:
         message.digests = begin_to_fetch(torch.cat([announced, self._digest(tensors, message.header)]))
 
     def _launch(self, sends: Messages, receives: Messages) -> None:
+        """Start sends and receives; if the backend fails, interrupt the attempt on all members."""
         try:
             self._shift(sends, receives)
         except RuntimeError as error:
@@ -165,7 +166,8 @@ class DeviceMessages:
     def _digest(self, tensors: Sequence[torch.Tensor], header: torch.Tensor) -> torch.Tensor:
         """Return a digest of the tensors and of their time of sending, on the device.
 
-        The time is included because memory that nothing has reached may hold a whole earlier message.
+        An aborted receive may leave an earlier message in its buffer, with a matching digest; the time tells them
+        apart.
         """
         digests = Digests()
         digests.add_whole({str(number): tensor for number, tensor in enumerate(tensors)})
@@ -198,7 +200,7 @@ class DeviceMessages:
             mesh.poll(POLL_MAX_S)
         try:
             mesh.wait(is_done, what=lambda: "a transfer between stages", needs=self._awaited_workers)
-        except DeadlineExceeded as error:  # the links may still work
+        except DeadlineExceeded as error:  # the built-in transport may still work
             self._interrupt(error)
 
     def _watch_oldest(self) -> None:
@@ -209,6 +211,7 @@ class DeviceMessages:
             self._group.mesh.watch_device(oldest.finished)
 
     def _awaited_workers(self) -> list[str]:
+        """Return the id of the peer of the oldest unfinished transfer, in a list."""
         return [self._group.members[(self._posted or self._unposted)[0].peer]]
 
 

@@ -54,6 +54,7 @@ def _limit_of_parameter(module: nn.Module) -> NormLimit | None:
 
 
 def _limited_weights(layer: nn.Module) -> set[int]:
+    """Return the ids of the weights of a layer's embeddings that have a `max_norm`."""
     return {id(module._parameters["weight"]) for module in layer.modules() if _limit_of_parameter(module) is not None}
 
 
@@ -88,6 +89,7 @@ class _ForwardWithCopies:
         self._note = note
 
     def __call__(self, *args: object, **kwargs: object) -> object:
+        """Run the layer's forward with copies of its `max_norm` embeddings, which torch would change in place."""
         with _with_copies(self._layer, self._note):
             return self._forward(*args, **kwargs)
 

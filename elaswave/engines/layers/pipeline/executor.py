@@ -51,9 +51,11 @@ class Operation:
 
     @property
     def sends_gradient(self) -> bool:
+        """Whether the previous stage needs this pass's input gradient, as some earlier layer still lacks its own."""
         return self.previous_member is not None and self.missing[0][0] < self.start
 
     def tag(self, edge: int, *, back: bool) -> int:
+        """Return the tag of this micro-batch's message between legs `edge` and `edge` + 1; `back`: of its gradient."""
         return message_tag(self.micro_batch, edge, back=back)
 
 
@@ -63,8 +65,9 @@ def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, .
     result = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
         task = by_id[op.micro_batch]
-        members = [None, *(leg.member for leg in task.legs), None]
+        members = [None, *(leg.member for leg in task.legs), None]  # padded, so leg n is at n + 1
         others = {"previous_member": members[op.leg], "next_member": members[op.leg + 2]}
+        # "I" is a backward pass for the inputs' gradients, and "W" one for the weights'.
         weights_follow = op.kind == "I" and next_op == replace(op, kind="W")
         result.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
     return tuple(result)
@@ -75,6 +78,7 @@ Passes = set[tuple[int, int, int]]
 
 
 def passes_to_json(passes: Passes) -> list[dict[str, list[tuple[int, int]]]]:
+    """Encode passes as JSON: for each kind of pass, the ranges of layers by micro-batch."""
     by_kind: list[dict[int, set[int]]] = [{} for _ in range(PASSES)]
     for kind, micro_batch, layer in passes:
         by_kind[kind].setdefault(micro_batch, set()).add(layer)
@@ -103,6 +107,7 @@ def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> 
             if members is None or leg.member in members:
                 lowest = max(leg.start, task.missing[0][0])  # gradients of inputs are needed down to here
                 missing = within(task.missing, leg.start, leg.stop)
+                # The kinds are forward, backward for the inputs, and backward for the weights.
                 for kind, layers in enumerate((range(leg.start, leg.stop), range(lowest, leg.stop), missing)):
                     passes.update((kind, task.micro_batch, layer) for layer in layers)
     return passes
@@ -154,21 +159,23 @@ class Executor:
         self._computed_passes = Passes() if computed_passes is None else computed_passes
         self._device_messages = device_messages
         self._is_interrupted = False
+        # Sends that wait for a copy from the device, each after the event that ends its copy.
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
-        self._gradient_shapes: dict[LegKey, Shapes] = {}  # of what comes back for the activations sent
+        self._gradient_shapes: dict[LegKey, Shapes] = {}  # shapes of the gradients that the next stage will send
         self._expected_gradients: dict[LegKey, tuple[PendingMessage, Received]] = {}
         self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
         stage.loss.has_single_samples = stage.sums_squares(step)
         self._work_by_micro_batch: dict[int, float] = {}
-        self._postponed: deque[Operation] = deque()
+        self._postponed: deque[Operation] = deque()  # passes whose weight gradients are still to be computed
 
     def run(self, operations: Sequence[Operation]) -> None:
         """Execute the operations, and send all their results.
 
         If a member fails, the sums and records contain what was completed.
         """
+        # F: forward; I: backward for the inputs' gradients; W: backward for the weights' gradients.
         actions = {"F": self._forward, "I": self._backward_input, "W": self._backward_weight}
         done = 0
         try:
@@ -189,6 +196,7 @@ class Executor:
         `operations` are the interrupted operation and the one after it.
         """
         self._is_interrupted = True
+        # A micro-batch whose whole forward pass has run on this worker can go backward without the others.
         match operations:
             case (
                 Operation(kind="F", previous_member=None, next_member=None) as forward,
@@ -263,7 +271,7 @@ class Executor:
             self._stage.backward_weight(op.micro_batch, op.start, op.stop)
         self._note_time(WEIGHTS, op, began)
         num_layers = self._stage.layers.num_layers
-        if op.stop == num_layers and op.missing[-1][1] == num_layers:
+        if op.stop == num_layers and op.missing[-1][1] == num_layers:  # a loss counts with the last layer's gradient
             loss, count = self._losses.pop(op.micro_batch)
             gradients = self._stage.gradients
             if isinstance(loss, torch.Tensor):
@@ -284,14 +292,17 @@ class Executor:
             raise NumericsError(f"{error}. {samples}") from error
 
     def _note_time(self, kind: int, op: Operation, began: float) -> None:
+        """Record how long an operation took since `began`; `kind` is FORWARD, INPUT or WEIGHTS."""
         self._stage.meter.note_pass(kind, op.start, op.stop, began, self._work(op.micro_batch))
 
     def _work(self, micro_batch: int) -> float:
+        """Return a micro-batch's amount of work, such as its number of samples, to normalise its times; cached."""
         if micro_batch not in self._work_by_micro_batch:
             self._work_by_micro_batch[micro_batch] = self._stage.work(self._step, micro_batch)
         return self._work_by_micro_batch[micro_batch]
 
     def _note_computed(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
+        """Record a finished pass through these layers, so that a recovery can tell how much work it repeats."""
         self._computed_passes.update((kind, op.micro_batch, layer) for layer in layers)
 
     def _between_operations(self) -> None:
@@ -314,12 +325,13 @@ class Executor:
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         was_idle = self._wait(self._group.irecv(header, peer, tag))
         payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
-        self._wait(self._group.irecv(payload, peer, tag + 1))
+        self._wait(self._group.irecv(payload, peer, tag + 1))  # a payload has the tag after its header's
         if was_idle:
             self._stage.meter.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
         return views, takes_gradient
 
     def _receive_gradient(self, op: Operation, peer: int) -> Received:
+        """Wait for the gradients of this operation's outputs from the next stage, and return them."""
         tag = op.tag(op.leg, back=True)
         if self._device_messages is not None:
             return self._receive_on_device(self._device_messages, tag)[0]
@@ -352,10 +364,11 @@ class Executor:
         with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
         tied = self._stage.tied_gradient_shapes(*key)
         self._gradient_shapes[key] = [*shapes_of(with_gradient), *tied]
-        if tied:  # they may be larger than what the links hold for a receive that isn't posted yet
+        if tied:  # post the receive now: these gradients may be too large for the transport to buffer
             self._expected_gradients[key] = self._expect(op, peer)
 
     def _send_gradient(self, op: Operation, peer: int, gradients: Tensors) -> None:
+        """Start to send the gradients of this operation's inputs to the previous stage."""
         send = self._send_tensors if self._device_messages is None else self._device_messages.send
         send(gradients, peer, op.tag(op.leg - 1, back=True))
 
@@ -376,6 +389,7 @@ class Executor:
         self._awaiting_host.append((arrived, partial(self._send_together, header, payload, peer, tag)))
 
     def _send_together(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
+        """Start to send a payload, after its header if it has one; the header gets the time, and the tag before."""
         if header is not None:
             header[SENT_AT] = self._stage.meter.wall_ns()
             self._send(header, peer, tag - 1)

@@ -62,6 +62,7 @@ class _CountChoices:
     rate: float
 
     def __call__(self, router: nn.Module, inputs: object, output: object) -> None:
+        """Add the tokens that the router has sent to each expert to the current counts, if any are being taken."""
         loads = _loads.get()
         if loads is None:  # an evaluation, or activations that are recomputed
             return

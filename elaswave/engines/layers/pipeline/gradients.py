@@ -38,10 +38,10 @@ class StageGradients:
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
         self.counts: dict[int, TargetCount] = {}
         self.arriving_losses: dict[int, tuple[torch.Tensor, TargetCount]] = {}  # still on their way from a device
-        self.summed_layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
-        self.set_aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
-        self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
-        self.largest_magnitudes: dict[int, float] = {}  # in the sums, by parameter; complete without pending reads
+        self.summed_layers: dict[int, set[int]] = {}  # by micro-batch, the layers whose gradients are summed
+        self.set_aside: dict[int, torch.Tensor] = {}  # sums of the units of weights that have moved to other workers
+        self.exponents: Mapping[int, int] = {}  # each parameter's fixed-point exponent in this step; default 0
+        self.largest_magnitudes: dict[int, float] = {}  # each parameter's largest gradient, once read from the device
         self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
         self.expert_loads: dict[int, torch.Tensor] = {}  # tokens per expert, by index of the router's bias
         self.magnitudes = MagnitudeReader(self._note_magnitude)
@@ -67,7 +67,10 @@ class StageGradients:
             self.sums[key] = old.get(key) or self._resized(unused, size) or self._make_accumulator(size)
 
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
-        """Return whether a bucket's sum is still needed; if the bucket goes, set the sums of its used units aside."""
+        """Return whether the memory of a bucket's gradient sums is still needed with the new `buckets`.
+
+        If this worker loses the bucket, the sums that it has computed in it go to `set_aside`, for their new owners.
+        """
         if key in buckets.keys:
             return True
         computed = set().union(*self.summed_layers.values())
@@ -167,6 +170,7 @@ class SummingSink:
             loads[target.index] = load if before is None else before.to(load.device, non_blocking=True) + load
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
         if parameter in self._targets:
             self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
@@ -185,6 +189,7 @@ class SquaringSink:
         self._gradients[parameter] = wide if before is None else before + wide
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Collect a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
         self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
     def close(self) -> None:

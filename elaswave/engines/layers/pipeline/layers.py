@@ -90,11 +90,12 @@ class Layers:
         return module
 
     def listed_parameters(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
+        """Return the named parameters of a layer that the script has given as a module; none for a LayerSpec."""
         module = self.listed.modules.get(number)
         return iter(()) if module is None else module.named_parameters()
 
     def unlisted_parameters(self) -> list[int]:
-        """Return the indices of the parameters that no listed module defines."""
+        """Return the indices of the parameters whose first use is in a LayerSpec, not in a module of the script."""
         return [
             i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
         ]
@@ -169,7 +170,7 @@ class Layers:
         parameters = self.table.of_unit(unit)
         if not parameters:
             return torch.empty(0, dtype=torch.float32)
-        number = parameters[0].uses[0][0]
+        number = parameters[0].uses[0][0]  # a use is (layer, name in it), and the first one defines the weight
         if (given := self.listed.modules.get(number)) is not None:
             values = {name: self.listed.initial_values(parameter) for name, parameter in given.named_parameters()}
         elif loaded := self.listed.loaded_weights:
@@ -190,7 +191,7 @@ class Layers:
         Unless it is measured or given, a layer's cost is the number of elements in matrices that it multiplies with,
         plus a small share.
         """
-        small = SMALL_SHARE * max(self._matrix_elements) or 1.0
+        small = SMALL_SHARE * max(self._matrix_elements) or 1.0  # costs must be positive even without any matrix
         given = [entry.cost if isinstance(entry, LayerSpec) else None for entry in self._entries]
         costs = self._measured_costs or tuple(
             elements + small if cost is None else float(cost)
@@ -245,6 +246,7 @@ class Layers:
         )
 
     def _copy_listed(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+        """Copy the module that the script has given as layer `number`; `replace` gives the copy's parameters."""
         try:
             return copy_of(self.listed.modules[number], replace, originals=self.listed.originals[number]).cpu()
         except (RuntimeError, TypeError) as error:

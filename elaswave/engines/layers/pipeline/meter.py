@@ -28,9 +28,9 @@ class Meter:
         self._sums: dict[PassKey, list[float]] = {}  # seconds and work of committed steps
         self._layer_seconds = [[0.0] * num_layers for _ in range(PASSES)]
         self._stamps: list[tuple[int, float]] = []  # layer, and the time at which the present pass finished it
-        self._timed_legs: set[int] = set()  # by first layer, those whose layers were timed singly in this step
+        self._timed_legs: set[int] = set()  # first layers of the runs that this step has timed layer by layer
         self._is_on = False
-        self._new_messages: list[tuple[int, float]] = []
+        self._new_messages: list[tuple[int, float]] = []  # nanoseconds and work of this step's messages
         self._messages_ns = 0.0
         self._messages_work = 0.0
 
@@ -160,9 +160,9 @@ class DeviceMeter(Meter):
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
         super().__init__(num_layers, clock)
         self._device = device
-        self._now = self._mark
-        self._marks: list[torch.Event] = []
-        self._passes: list[_MarkedPass] = []
+        self._now = self._mark  # in place of the host's clock, as the host runs ahead of the device
+        self._marks: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
+        self._passes: list[_MarkedPass] = []  # passes whose events `commit` will turn into seconds
 
     def _mark(self) -> float:
         """Record a timing event on the device, and return its index, which stands for the time until `commit`."""

@@ -39,9 +39,9 @@ class Mirror:
         self._requires_grad = [
             (parameter, parameter.requires_grad) for module in self._originals for parameter in module.parameters()
         ]
-        self._shared: list[nn.Parameter] = []
-        self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []
-        self._noted_versions: list[tuple[int, int]] = []
+        self._shared: list[nn.Parameter] = []  # the script's parameters that this worker computes with
+        self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []  # (the script's, the copy that computes)
+        self._noted_versions: list[tuple[int, int]] = []  # address and version counter of each shared one
         self._handles: list[RemovableHandle] = []
         self._refusal_hooks: dict[nn.Module, RemovableHandle] = {}
 
@@ -152,6 +152,7 @@ class Replica:
     """A copy of all layers for evaluation, with its own buffers. Parameters of listed modules are the script's."""
 
     def __init__(self, layers: Layers, is_listed: Callable[[nn.Parameter], bool]) -> None:
+        """Build all layers in evaluation mode; `is_listed` tells the script's own parameters, which `bind` skips."""
         self._modules = [
             layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers)
         ]

@@ -24,7 +24,7 @@ class SeededLayers:
     def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
         self._seed = seed
         self._generators = generators
-        self._never_drew: set[int] = set()
+        self._never_drew: set[int] = set()  # layers that have used no random numbers, and so need no seeding
 
     def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call a layer with seeded generators, unless an earlier call has shown that it draws no random numbers."""
@@ -96,6 +96,7 @@ def first_with_gradient(x: Any) -> torch.Tensor | None:
 
 
 def cast(inputs: Any, dtype: torch.dtype) -> Any:
+    """Cast the floating-point tensors in a layer's inputs, which may be nested, to `dtype`."""
     if isinstance(inputs, Mapping):
         return {name: cast(value, dtype) for name, value in inputs.items()}
     if isinstance(inputs, torch.Tensor):
@@ -147,6 +148,7 @@ class DeferredProducts:
 
     @torch.no_grad()
     def compute(self, sink: GradientSink) -> None:
+        """Compute all postponed weight gradients of linear layers, in order, and add them to `sink`."""
         while self._products:
             _compute_product(*self._products.pop(0), sink)
 
@@ -207,6 +209,7 @@ def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
     parameters = layer._parameters
     weight = parameters.get("weight")
     bias = parameters.get("bias")
+    # The plain function is needed for computed weights, gradient hooks, and partly frozen layers.
     if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in parameters:
         return functional.linear(inputs, layer.weight, layer.bias)
     if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):

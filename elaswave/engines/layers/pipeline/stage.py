@@ -105,12 +105,12 @@ class Stage:
         self.host_copies: HostCopies | None = None  # copies activations to the host; None if they are there
         self.message_stream: torch.Stream | None = None  # on which they go to other devices instead
         self.mirror = Mirror(layers.listed, layers.table)
-        self._mirrored_layers: tuple[int, ...] | None = None
+        self._mirrored_layers: tuple[int, ...] | None = None  # the held layers when `mirror` last followed them
         self._modules: dict[int, nn.Module] = {}
         self._parameters: dict[int, IndexedParameters] = {}  # by layer, those that are computed with
         self._host_parameters: dict[int, IndexedParameters] = {}  # the same ones, unless a device computes
         self._watches: dict[int, ChangeWatch] = {}
-        self._passes: dict[tuple[int, int], Pass] = {}
+        self._passes: dict[tuple[int, int], Pass] = {}  # unfinished passes, by micro-batch and first layer
         self._sum_targets = lru_cache(maxsize=256)(self._find_sum_targets)
 
     def set_device(self, device: torch.device) -> None:
@@ -224,6 +224,7 @@ class Stage:
         self._mirrored_layers = None
 
     def has_all_weights(self, version: int) -> bool:
+        """Return whether this worker has the whole model's weights of step `version`, in float32."""
         held_all = len(self.held_layers) == self.layers.num_layers and self._dtype is torch.float32
         return held_all and not self.weights.missing_units(version)
 
@@ -250,12 +251,13 @@ class Stage:
             gradients.counts[micro_batch] = count
 
     def work(self, step: int, micro_batch: int) -> float:
+        """Return a number that is proportional to a micro-batch's computing time; by default its samples."""
         return self._source.work(self._source.ids(step, micro_batch))
 
     def enable_squares(self, sums_squares: Callable[[int], bool], samples_per_step: int) -> None:
         """Sum squared gradients of single samples in the steps for which `sums_squares` is true on all workers."""
         self.sums_squares = sums_squares
-        self._square_scale = samples_per_step**0.5
+        self._square_scale = samples_per_step**0.5  # gradients come divided by n, so their squares sum to a mean
 
     # -- forward -----------------------------------------------------------------------------------------------
 
@@ -332,7 +334,7 @@ class Stage:
     def evaluate(self, ids: Sequence[int], start: int, stop: int, x: Any) -> Any:
         """Compute some layers in evaluation mode, without a trace in the sums, the generators or the measured times."""
         self.refresh_device_weights()
-        self._streams.select(0, ids)
+        self._streams.select(0, ids)  # training steps begin at 1, so step 0 stands for evaluations
         seeded_layers = SeededLayers(self.layers.seed, generators(self.device))
         x = copy_to_device(x, self.device)
         x = x if start else cast(x, self._dtype)
@@ -380,7 +382,7 @@ class Stage:
             return self._backward(leg, start, stop, gradients)
         tied_parts = None
         if leg.ties.received_sizes:
-            tied_parts = copy_to_device(gradients[-1], self.device)
+            tied_parts = copy_to_device(gradients[-1], self.device)  # the next stage sends these last
             gradients = gradients[:-1]
         input_gradients = self._backward(leg, start, stop, gradients)
         return *input_gradients, *leg.ties.add_up(tied_parts, leg.gradients, leg.deferred)
@@ -423,6 +425,7 @@ class Stage:
         self.gradients.record(micro_batch, within(leg.missing, start, stop))
 
     def _summing_sink(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:
+        """Return a sink that adds a micro-batch's gradients to the sums, for `missing` layers in [start, stop)."""
         return SummingSink(self.gradients, self._sum_targets(start, stop, missing), micro_batch)
 
     def _find_sum_targets(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:

@@ -45,6 +45,7 @@ class Table:
 
     @cached_property
     def unit_bounds(self) -> tuple[tuple[int, int], ...]:
+        """The range of each unit (a layer's own parameters, or a shared weight) in the flat order of all elements."""
         bounds = []
         start = 0
         for size in self.unit_sizes():
@@ -162,6 +163,7 @@ class Buckets:
         return self._units[unit]
 
     def of_parameter(self, index: int) -> BucketSpan:
+        """Return the bucket that has parameter `index`, and the parameter's range in its flat buffer."""
         parameter = self.table.parameters[index]
         unit = self._units[parameter.unit]
         start = unit.start + parameter.start - self.table.unit_bounds[parameter.unit][0]

@@ -26,6 +26,7 @@ class CollectingSink:
         self._gradients[parameter] = self.take(parameter) + gradient if parameter in self._gradients else gradient
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        """Add a linear layer's weight gradient, from its output gradients (`rows`) and inputs (`columns`)."""
         self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
     def take(self, parameter: torch.Tensor) -> torch.Tensor:
@@ -69,7 +70,7 @@ class TiedGradients:
         return {
             index: weight.stop - weight.start
             for index, weight in self._needed.items()
-            if weight.uses[0][0] < boundary <= weight.uses[-1][0]
+            if weight.uses[0][0] < boundary <= weight.uses[-1][0]  # the layers of its first and last use
         }
 
     def add_up(

@@ -76,6 +76,7 @@ class Weights:
         return self._units.get(unit)
 
     def expect_arrival(self, arrived: torch.Event) -> None:
+        """Note the event that ends a copy of weights from the device, so that readers wait for it."""
         self._arriving.append(arrived)
 
     def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
@@ -85,6 +86,7 @@ class Weights:
             self._arriving.pop()
 
     def parameter(self, index: int) -> torch.Tensor | None:
+        """Return a view of the weights of parameter `index`, in its shape; None if this worker lacks them."""
         parameter = self.buckets.table.parameters[index]
         flat = self.unit(parameter.unit)
         if flat is None:
@@ -129,9 +131,11 @@ class Weights:
                 self.has_new_memory |= before is None or before.data_ptr() != self._units[unit].data_ptr()
 
     def _offset_bytes(self, unit: int) -> int:
+        """Return how far a unit would lie past an aligned address if all weights of the model were one buffer."""
         return self.buckets.table.unit_bounds[unit][0] * self.dtype.itemsize % ALIGNMENT
 
     def _is_aligned(self, unit: int, values: torch.Tensor) -> bool:
+        """Return whether `values` are aligned as the unit is in the whole model, or their alignment doesn't matter."""
         return not (self._aligns and values.numel()) or values.data_ptr() % ALIGNMENT == self._offset_bytes(unit)
 
     def _aligned_memory(self, unit: int) -> torch.Tensor:
@@ -210,7 +214,7 @@ class DeviceWeights:
     """Copies of the held layers' weights on a device, updated when the host has newer ones."""
 
     def __init__(self) -> None:
-        self._versions: dict[int, int] = {}
+        self._versions: dict[int, int] = {}  # by unit, the step whose weights the device has
         self._parameters_by_unit: dict[int, list[tuple[int, nn.Parameter]]] = {}  # each with its first element
         self._bounds: Sequence[tuple[int, int]] = ()
 

@@ -18,7 +18,7 @@ CROWDING_MAX = 1.5  # limit for the layers of a member whose replica works alone
 
 
 def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
-    """Return a single team of all members, each at the stage of its rank."""
+    """Return the grouping in which all members form one team: a tuple of the members of each stage, by rank."""
     return (tuple(tuple(i for i, rank in enumerate(ranks) if rank % num_stages == s) for s in range(num_stages)),)
 
 
@@ -76,6 +76,7 @@ def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Seque
 
 
 def _as_team(replica: Mapping[int, int], num_stages: int) -> Groups:
+    """Turn a replica's {stage: member} into a tuple of each stage's members; a stage may have none."""
     return tuple((replica[stage],) if stage in replica else () for stage in range(num_stages))
 
 
@@ -93,6 +94,7 @@ def _merge_crowded(teams: list[Groups]) -> tuple[Groups, ...]:
 
 
 def _merge(team: Groups, other: Groups) -> Groups:
+    """Join two teams of workers stage by stage."""
     return tuple(tuple(sorted(a + b)) for a, b in zip(team, other, strict=True))
 
 
@@ -273,7 +275,7 @@ class _StageQueue:
     """Members of a stage; those of equal speed share a heap, ordered by their load."""
 
     def __init__(self, speeds: Mapping[int, float]) -> None:
-        self._heaps: dict[float, list[tuple[float, int]]] = {}
+        self._heaps: dict[float, list[tuple[float, int]]] = {}  # by speed: (time of its work so far, member)
         for member, speed in speeds.items():
             self._heaps.setdefault(speed, []).append((0.0, member))
         for heap in self._heaps.values():
@@ -300,6 +302,7 @@ def _leg(member: int, start: int, stop: int) -> Leg:
 
 
 def _work_by_stage(path: StagePath, missing: Ranges, cost_below: Sequence[float]) -> dict[int, float]:
+    """Return each stage's cost for a micro-batch on this path; `pass_costs` explains the other arguments."""
     work: dict[int, float] = {}
     for stage, start, stop in path:
         work[stage] = work.get(stage, 0.0) + sum(pass_costs(start, stop, missing, cost_below))

@@ -87,6 +87,7 @@ class Request:
         return max(self.busy_s(device, mhz) for device, mhz in zip(self.devices, clocks, strict=True))
 
     def step_time_s(self, clocks: Sequence[int]) -> float:
+        """Return a step's seconds at these clocks: simulated if possible, or else those of the busiest device."""
         if self.step_s is None:
             return self.longest_busy_s(clocks)
         return self.step_s([self.profile.slowdown(mhz) for mhz in clocks])
@@ -170,7 +171,7 @@ def nominal_step_s(clocks: Clocks, member: int, busy_s: float, step_s: float) ->
     if not planned_busy_s:
         return step_s
     passes_s = min(step_s, clocks.step_s * busy_s / planned_busy_s)
-    return step_s + passes_s * (clocks.before[0] / clocks.step_s - 1)
+    return step_s + passes_s * (clocks.before[0] / clocks.step_s - 1)  # `before[0]`: planned seconds at nominal clocks
 
 
 def _solve(request: Request) -> Clocks:
@@ -225,6 +226,7 @@ def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> lis
             members_by_saving.setdefault((saving, mhz), []).append(member)
     accepted = list(clocks)
     trials = 0
+    # Members with equal savings are lowered together, and one by one if that makes the step too long.
     groups = [
         members_by_saving[key]
         for key in sorted(members_by_saving, key=lambda key: (-key[0] * len(members_by_saving[key]), key))

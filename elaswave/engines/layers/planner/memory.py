@@ -81,7 +81,7 @@ def memory_of(
             WorkerMemory(
                 weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
                 sums=held[member] * sum_bytes,
-                shard=2 * shard_size * state_bytes,
+                shard=2 * shard_size * state_bytes,  # the committed version and the next
                 snapshots=copied[member] * (snapshot_versions * state_bytes + FLOAT_BYTES),  # and the last gradient
                 passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
                 checkpoint=shard_size * state_bytes if saves_meanwhile else 0,
@@ -106,6 +106,7 @@ def _peak_of_passes(layers: Sequence[LayerMemory], ops: Sequence[Op], recomputes
     peak = 0
     for op in ops:
         leg = bytes_of_leg(op.start, op.stop)
+        # Forward (F) saves activations, the inputs' backward (I) adds gradients, and the weights' (W) frees both.
         now += {"F": leg.saved, "I": leg.gradients, "W": -leg.saved - leg.gradients}[op.kind]
         peak = max(peak, now + leg.scratch)
     return peak

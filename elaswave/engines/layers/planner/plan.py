@@ -47,7 +47,7 @@ def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
 def layers_gib_of(memory_bytes: int, bytes_each: int) -> float:
     """Return the `planner.layers_gib` that would fill a device, or 0 if the device's size is unknown.
 
-    A parameter needs `bytes_each` on the device.
+    That setting counts `BYTES_PER_PARAMETER` for each parameter, which really needs `bytes_each` on the device.
     """
     return memory_bytes / bytes_each * BYTES_PER_PARAMETER / 2**30
 
@@ -124,6 +124,7 @@ class Plan:
 
     @property
     def has_transfers(self) -> bool:
+        """Whether some micro-batch is computed by more than one worker, so that activations are sent."""
         return any(len(task.legs) > 1 for task in self.tasks)
 
     def routes(self) -> set[tuple[int, int]]:
@@ -135,6 +136,7 @@ class Plan:
 
 
 def by_team(tasks: Sequence[Task], teams: int, team_of: Mapping[int, int]) -> list[list[Task]]:
+    """Group tasks by the team that computes them; `teams` is their number, and `team_of` has each member's team."""
     tasks_by_team: list[list[Task]] = [[] for _ in range(teams)]
     for task in tasks:
         tasks_by_team[team_of[task.legs[0].member]].append(task)
@@ -211,6 +213,7 @@ def cut(
     load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
     delay = np.zeros(len(bounds))
     delay[: len(delays)] = delays
+    # Dynamic programming: `best_maximum[b]` is the best result for the first b layers on the stages so far.
     best_maximum = np.where(bounds == 0, 0.0, np.inf)
     maximum = np.empty_like(cost)
     starts_by_stage: list[np.ndarray] = []
@@ -244,7 +247,7 @@ def fluid_cuts(
     bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
-    cut_by_step: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
+    cut_by_step: dict[int, tuple[int, ...]] = {}  # a cut depends only on how many thresholds its rank has reached
     steps = sorted(set(num_high.tolist()))
     cuts = []
     for rank in _bit_reversed(num_micro_batches):

@@ -77,6 +77,8 @@ def cuts_of(
     count = max(count, 1)
     if kind is CutKind.FLUID:
         return fluid_cuts(costs, chunks, count)
+    # A stage waits for the layers before it while the pipeline fills, and without a split backward also while it
+    # drains.
     delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
     delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
     limit = memory_limit.limit_bytes / parallel.virtual_stages
@@ -133,6 +135,7 @@ def divide(
         return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
 
     is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
+    # Each grouping into teams wins only if its time is below the best one so far times its factor.
     candidates = [
         (dataflow.replica_teams(ranks, parallel.stages), 1.0),
         *((teams, WORTH_MOVING) for teams in dataflow.lending_teams(ranks, parallel.stages)),
@@ -294,6 +297,7 @@ def _step_end(
 
 
 def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
+    """Return the longest time that any member computes for these tasks, without waiting for others."""
     cost_below = prefix_sums(costs)
     loads = [0.0] * len(speeds)
     for task in tasks:

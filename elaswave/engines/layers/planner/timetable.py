@@ -66,8 +66,8 @@ class PipelineSimulation:
         self._legs = legs
         self._limits = limits
         self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
-        self._waiting = [0] * num_members
-        self._held = [0] * num_members
+        self._waiting = [0] * num_members  # per member, forwards whose backward is still due
+        self._held = [0] * num_members  # per member, forwards whose activations are still held
         self._running = [IDLE] * num_members
         self._forwards: list[list[int]] = [[] for _ in range(num_members)]  # positions of those not started, last first
         for member, position in zip(legs.member, legs.forward, strict=True):
@@ -80,7 +80,7 @@ class PipelineSimulation:
         for queues in self._ready:
             heapify(queues[FORWARD])
         self._is_last = [second for _, second in pairwise([*legs.is_first, True])]  # per leg
-        self._ends: list[tuple[int, int]] = []  # of running operations, with their members
+        self._ends: list[tuple[int, int]] = []  # a heap of the running operations' (end, member)
         self._started: list[int] = []
 
     def run(self) -> tuple[float, list[int]]:
@@ -103,7 +103,10 @@ class PipelineSimulation:
         return now, self._started
 
     def _choose(self, member: int) -> int:
-        """Take and return the operation that an idle member starts next; `IDLE` if it can't start any."""
+        """Take and return the operation that an idle member starts next; `IDLE` if it can't start any.
+
+        A forward comes first, then a backward for inputs, then one for weights. The result is `PASSES * leg + kind`.
+        """
         forwards, inputs, weights = self._ready[member]
         if forwards and self._may_begin_forward(member):
             _, leg = heappop(forwards)
@@ -112,6 +115,7 @@ class PipelineSimulation:
                 self._waiting[member] += 1
                 self._held[member] += 1
             return PASSES * leg + FORWARD
+        # GPipe has no limit, but runs all forwards first
         if inputs and (self._limits.waiting is not None or not self._forwards[member]):
             return PASSES * heappop(inputs)[1] + INPUT
         return PASSES * heappop(weights)[1] + WEIGHTS if weights else IDLE
@@ -126,6 +130,7 @@ class PipelineSimulation:
         return self._waiting[member] < limits.waiting[member] and self._held[member] < limits.held[member]
 
     def _begin(self, member: int, operation: int, now: int) -> None:
+        """Start an operation, `PASSES * leg + kind`, on a member at the time `now`, and schedule its end."""
         ticks = self._legs.times[operation // PASSES][operation % PASSES]
         self._running[member] = operation
         self._started.append(operation)
@@ -497,6 +502,7 @@ def _leg_limits(
         minimum_of[position] = max(minimum_of[position], count + 1)
 
     def limit(stage: int, stage_size: int) -> int:
+        # The micro-batches in flight under 1F1B, or under Megatron's interleaved 1F1B.
         warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
         return math.ceil(warmup * largest / stage_size)
 

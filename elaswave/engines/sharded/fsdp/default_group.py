@@ -42,8 +42,8 @@ def make_group(group: dist.ProcessGroup, first_name: int = 0) -> None:
     if BACKEND not in dist.Backend.backend_list:
         devices = ["cpu", *({accelerator.type} if (accelerator := torch.accelerator.current_accelerator()) else ())]
         dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)
-    _clear_sharding_prop_cache()  # to torch, meshes of one size are equal whatever rank this worker has there
-    _making[:] = [group]
+    _clear_sharding_prop_cache()  # its keys don't tell meshes of one size apart, though this worker's rank may differ
+    _making[:] = [group]  # the backend's factory above returns this group
     distributed_c10d._world.group_count = first_name
     _init_process_group(BACKEND, store=dist.HashStore(), rank=group.rank(), world_size=group.size())
 

@@ -57,6 +57,7 @@ def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
     """Return the `ShardedLeaf` for a sharding; raise NotElastic unless it shards dimension 0."""
     placements, shape, dtype, dimension_names = sharding
     partners = degrees.experts if is_of_experts(dimension_names) else degrees.tensor
+    # After those of replicas comes FSDP2's placement, and then at most one of tensor or expert parallelism.
     rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
     if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
         reason = "is a DTensor that isn't sharded on dimension 0"

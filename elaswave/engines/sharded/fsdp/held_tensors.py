@@ -19,6 +19,7 @@ class _Watched(DTensor):
 
     @property
     def _local_tensor(self) -> torch.Tensor:  # pyrefly: ignore [bad-override]
+        """Call the watcher's `on_use`, stop watching unless that raises, and return the real local shard."""
         vars(self)["on_use"]()
         unwatch(self)
         return _LOCAL_SHARD.__get__(self)
@@ -62,7 +63,7 @@ def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
 def free_local_shard(tensor: Any) -> None:
     """Free the local shard of a sharded tensor whose values nobody reads any more."""
     shard = _LOCAL_SHARD.__get__(tensor)
-    _LOCAL_SHARD.__set__(tensor, shard.new_empty(()).expand_as(shard))
+    _LOCAL_SHARD.__set__(tensor, shard.new_empty(()).expand_as(shard))  # same shape, but memory for only one element
 
 
 def point_to(tensor: Any, other: Any) -> None:

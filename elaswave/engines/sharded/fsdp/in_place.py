@@ -55,7 +55,7 @@ def reshard_units(units: Sequence[tuple[Any, Unit]]) -> None:
     end_passes(units)
     for _, unit in units:
         info = unit.mesh_info
-        if id(info.mesh) not in infos:  # without replicas, whose gradients are summed together with the others
+        if id(info.mesh) not in infos:  # the new info names no replicas, as the engine sums over them itself
             named = {"dp_mesh_dims": info.dp_mesh_dims, "spmd_mesh": info.spmd_mesh}
             infos[id(info.mesh)] = FSDPMeshInfo(info.mesh, shard_mesh_dim=info.shard_mesh_dim, **named)
         unit.mesh_info = infos[id(info.mesh)]
@@ -108,7 +108,9 @@ def free_parameter(part: Any, device: torch.device) -> None:
     parameter = part.sharded_param
     parameter.grad = None
     free_local_shard(parameter)
-    if parameter.device != device:  # a tensor's device is fixed; the original comes back, as it has the hooks
+    # A tensor's device is fixed, so its implementation is swapped. The original one has the hooks: it waits in
+    # `_parked` until the parameter returns to its device.
+    if parameter.device != device:
         if (other := _parked.pop(part, None)) is None:
             other = _parked[part] = with_rows(own_rows(parameter).new_empty((), device=device), parameter)
         torch._C._swap_tensor_impl(parameter, other.requires_grad_(parameter.requires_grad))
@@ -137,6 +139,7 @@ def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
 
 
 def _kind_of_experts(leaf: ShardedLeaf) -> Hashable:
+    """Return a key that is equal for expert tensors of the same shape that are divided in the same way."""
     return leaf.shape, leaf.partners, leaf.divided_dim if leaf.partners > 1 else None
 
 

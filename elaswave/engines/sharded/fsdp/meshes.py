@@ -100,9 +100,9 @@ class Meshes:
     """
 
     def __init__(self) -> None:
-        self._known: list[tuple[DeviceMesh, list[str]]] = []
-        self._groups = dict[dist.ProcessGroup, str]()  # as the script has made them, with their axes; layers keep them
-        self._names = dict[str, dist.ProcessGroup]()  # that these had; model-parallel layers may keep only them
+        self._known: list[tuple[DeviceMesh, list[str]]] = []  # each mesh, with the grid's axes for each dimension
+        self._groups = dict[dist.ProcessGroup, str]()  # the axes of the script's original groups, which layers keep
+        self._names = dict[str, dist.ProcessGroup]()  # these groups by original name, as some layers keep only that
         self.first_name = 0
 
     def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
@@ -146,6 +146,7 @@ class Meshes:
         }
         for group, axes in self._groups.items():
             _stand_for(group, groups[axes])
+        # Model-parallel layers may look their group up by its original name.
         for name in self._names.keys() - distributed_c10d._world.pg_names.values() if self.first_name else ():
             distributed_c10d._register_process_group(cast(Any, name), groups[self._groups[self._names[name]]])
         ranks = torch.arange(grid.size, dtype=torch.int)

@@ -57,7 +57,7 @@ class _SkipsGathers(AlwaysReduces):
     is_worthless: Callable[[], bool]
 
     def unshard(self, *arguments: Any, **options: Any) -> None:
-        """Gather the weights; in a worthless batch, write the local shard straight into every shard's place."""
+        """Gather the weights; if the batch's results will be discarded, fill them with copies of the local shard."""
         if not self.is_worthless() or self.is_unsharded or self._all_gather_result is not None:
             return super().unshard(*arguments, **options)
         for part in self.fsdp_params:

@@ -54,7 +54,8 @@ def block_names(models: Sequence[nn.Module]) -> dict[nn.Module, str]:
 def _check(module: FSDPModule, unit: Unit) -> None:
     """Raise NotElastic if a unit uses a feature of `fully_shard` that is not supported."""
     partners = dist.get_world_size() // unit.mesh_info.mesh.size()
-    spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners  # by a gathered parameter
+    # the number of workers in the mesh of a gathered parameter
+    spanned = dist.get_world_size() if unit.mesh_info.is_spmd_mesh else partners
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
         reason = "is on a process group of its own"
         remedy = "leave out init_process_group, as ew.join() takes its place"
