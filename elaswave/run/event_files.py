@@ -29,6 +29,7 @@ _encoder = json.JSONEncoder(separators=(",", ":"), default=str, allow_nan=False)
 
 
 def _encode(event: RawEvent) -> str:
+    """Return an event as compact JSON, converting values that JSON lacks, such as NaN."""
     try:
         return _encoder.encode(event)
     except ValueError:
@@ -60,7 +61,7 @@ class JsonlSink:
         self._is_closed = False
         self._has_complained = False
         self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
-        self._unwritten = b""  # of the lines that were taken from there
+        self._unwritten = b""  # bytes that were taken from `_waiting`, but are not yet in the file
         self.path: Path | None = None
         self.dropped = 0
 
@@ -87,7 +88,7 @@ class JsonlSink:
             self.dropped += 1
             self._complain(error)
             return
-        self.dropped += self._is_closed or len(self._waiting) == WAITING_MAX
+        self.dropped += self._is_closed or len(self._waiting) == WAITING_MAX  # a full queue drops its oldest event
         if self._is_closed:
             return
         if self._worker_id is not None and self._rank is None:
@@ -142,6 +143,7 @@ class JsonlSink:
         self._has_final_name = self._node_id is not None or isinstance(rank, int)
 
     def _close_file(self) -> None:
+        """Close the file; lines that were only partly written, or not at all, count as `dropped`."""
         self.dropped += self._unwritten.count(b"\n")
         self._unwritten = b""
         if self._fd is not None:
@@ -165,7 +167,7 @@ class Follower:
     def __init__(self, run_folder: str | Path) -> None:
         self.run_folder = Path(run_folder)
         self.bad_lines = 0  # complete lines that were not JSON objects
-        self._offsets: dict[tuple[int, int], int] = {}
+        self._offsets: dict[tuple[int, int], int] = {}  # bytes read so far, by each file's (device, inode)
 
     def poll(self) -> list[dict[str, Any]]:
         """Return the new events in order of time, from at most `CHUNK_BYTES` of each file.

@@ -32,11 +32,11 @@ class _WorkerFile:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.worker_id = path.stem.split("-", 2)[-1]
+        self.worker_id = path.stem.split("-", 2)[-1]  # the file is named rank-<rank>-<worker_id>
         self.status = path.stat()
         self.size = self._last_line_end()
-        self.events: dict[int, Event] = {}  # that were taken, by the offsets of their lines
-        self.bytes_taken = 0  # around changes
+        self.events: dict[int, Event] = {}  # the events read so far, by the offsets of their lines
+        self.bytes_taken = 0  # bytes read around changes of members
 
     def _read(self, start: int, stop: int) -> bytes:
         """Read a range of the file's bytes; nothing if that fails.
@@ -60,7 +60,7 @@ class _WorkerFile:
 
     def lines_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, bytes]]:
         """Yield the complete lines that begin at an offset or behind it, each with its offset."""
-        position = max(0, offset - 1)
+        position = max(0, offset - 1)  # the byte before tells whether a line begins at the offset
         stop = min(self.size, position + bytes_max)
         is_at_line_start = offset <= 0
         rest = b""
@@ -73,6 +73,7 @@ class _WorkerFile:
                 position += len(line) + 1
 
     def events_from(self, offset: int, bytes_max: int) -> Iterator[tuple[int, Event]]:
+        """Yield the events in at most `bytes_max` from an offset on, each after the offset of its line."""
         for position, line in self.lines_from(offset, bytes_max):
             yield from ((position, event) for event in parse_lines(line)[0])
 
@@ -107,7 +108,7 @@ class _WorkerFile:
         """Add to `events` the first completed step behind a byte offset, as a sample for the curves."""
         for position, line in self.lines_from(offset, CHANGE_BYTES_MAX):
             if b'"step_committed"' in line or b'"script_step"' in line:
-                self.take(position, len(line) + 2)
+                self.take(position, len(line) + 2)  # with the newlines before and after it
                 return
 
     def take_last(self, kind: Kind, bytes_max: int) -> None:
@@ -144,6 +145,7 @@ def skim(follower: Follower) -> list[Event]:
         if sum(file.bytes_taken for file in files) > CHANGES_BYTES_MAX:
             break
         for file in files:
+            # Only workers that were running at that time; a file's time may be rounded down to a second.
             if file.events and time_of(file.events[min(file.events)]) <= time_of(view) <= file.status.st_mtime + 1:
                 file.take_change(view)
     return _merged(events, files)
@@ -179,4 +181,5 @@ def _events_of_nodes(follower: Follower, files: Sequence[_WorkerFile]) -> list[E
 
 
 def _merged(events: Sequence[Event], files: Sequence[_WorkerFile]) -> list[Event]:
+    """Return `events` together with those that were read from the workers' files, in order of time."""
     return sorted([*(event for file in files for _, event in sorted(file.events.items())), *events], key=time_of)

@@ -27,6 +27,7 @@ def by_stage(shares: Sequence[Share]) -> list[list[Share]]:
 
 
 def ranges_text(layers: Iterable[tuple[int, int]]) -> str:
+    """Format half-open ranges of layers with their first and last numbers, as in `0-4, 7-8`."""
     return ", ".join(min_to_max((start, stop - 1)) for start, stop in layers)
 
 
@@ -58,6 +59,7 @@ def moved_layers(before: Sequence[Share], after: Sequence[Share]) -> list[int]:
 
 
 def _stages_and_layers(shares: Sequence[Share]) -> set[tuple[int | None, int]]:
+    """Return a pair (stage, layer) for each layer that some worker of a stage holds."""
     ranges = {(share.stage, layer_range) for share in shares for layer_range in share.layers}
     return {(stage, layer) for stage, layer_range in ranges for layer in range(*layer_range)}
 

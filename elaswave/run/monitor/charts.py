@@ -37,7 +37,7 @@ class Box:
 class Bar:
     name: str
     boxes: Sequence[Box]
-    note: str  # behind it
+    note: str  # the text to the right of the bar
 
 
 def _row(
@@ -58,7 +58,7 @@ def _row(
         pieces.append(
             el("rect", title, x=start, y=top + box.inset, **size, rx=min(2.0, height / 4), class_=box.css_class)
         )
-        if box.text and height >= 20 and stop - start > 130:
+        if box.text and height >= 20 and stop - start > 130:  # room for the text, in pixels
             pieces.append(el("text", box.text, x=start + 8, y=middle + 4, class_="worker"))
         end = max(end, stop)
     if lost is not None:
@@ -132,7 +132,7 @@ def loss_chart(report: RunReport) -> Markup:
     top = 34.0
     bottom = 34.0
     values = [loss for _, loss in losses + reference]
-    pad = 0.06 * (max(values) - min(values)) or 0.5
+    pad = 0.06 * (max(values) - min(values)) or 0.5  # a flat curve needs some height, too
     x = Axis(losses[0][0], max(losses[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
     y = Axis(min(values) - pad, max(values) + pad, height - bottom, top)
     lines = [
@@ -151,7 +151,7 @@ def members_chart(report: RunReport) -> Markup:
     ranks = sorted({member.rank for member in history.members})
     if not ranks:
         return empty("no worker joined")
-    row = 26.0 if len(ranks) <= 16 else max(5.0, 416.0 / len(ranks))
+    row = 26.0 if len(ranks) <= 16 else max(5.0, 416.0 / len(ranks))  # with many ranks, lanes get thinner
     top = 26.0
     bottom = 34.0
     height = top + row * len(ranks) + bottom
@@ -162,6 +162,7 @@ def members_chart(report: RunReport) -> Markup:
         el("line", x1=x(view.t - start), x2=x(view.t - start), y1=top - 4, y2=height - bottom, class_="view")
         for view in history.views
     ]
+    # A label needs 12 pixels, so only some of thinner lanes get one.
     named = {rank: f"rank {rank}" for i, rank in enumerate(ranks) if row >= 12 or i % math.ceil(12 / row) == 0}
     seen: set[int] = set()
     lanes = []
@@ -210,10 +211,11 @@ def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bot
         by_step.setdefault(recovery.step + 1, []).append(recovery)
     marks = []
     used_until_x = x.start
+    # The last entry is no fault: it ends the room for the last label.
     positions = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
     for (at, group), (next_at, _) in pairwise(positions):
         label = "; ".join(map(_ranks_and_cause, group))
-        width = 7.5 * len(label) + 20
+        width = 7.5 * len(label) + 20  # an estimate, in pixels
         room = next_at - 6 - at
         is_on_left = width > room and at - width >= used_until_x
         is_shown = is_on_left or width <= room
@@ -246,7 +248,7 @@ def _recovery_band(x: Axis, recovery: MeasuredRecovery, start_t: float, top: flo
 def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
     """Label the changes of membership above a time chart with their view numbers, where there is room."""
     pieces = []
-    last = -100.0
+    last = -100.0  # far enough to the left that the first label has room
     for view in report.history.views:
         at = x(view.t - report.history.started_t)
         if at - last > 80 and at < x.end - 30:
@@ -257,6 +259,7 @@ def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
 
 
 def _time_axis(report: RunReport) -> Axis:
+    """Return the horizontal axis for the seconds since the run's start."""
     span_s = max(report.history.ended_t - report.history.started_t, 1e-3)
     return Axis(0.0, span_s, LEFT, WIDTH - RIGHT)
 
@@ -271,6 +274,7 @@ def _losses(ledger: Ledger) -> list[tuple[float, float]]:
     points = ((float(step), loss) for step, loss, _ in ledger.results() if loss is not None and math.isfinite(loss))
     kept = list[tuple[float, float]]()
     while part := list(islice(points, PART_STEPS)):
+        # Each part gets its share of about 4,800 points in all.
         kept += downsample(part, max(2, 4800 * len(part) // ledger.num_steps)) if ledger.folded else part
     return kept
 

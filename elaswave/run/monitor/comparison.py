@@ -61,7 +61,7 @@ def compare(a: History, b: History) -> Comparison:
     digests = sum(steps_a[number].digest is not None and steps_b[number].digest is not None for number in common)
     runs = (a, steps_a), (b, steps_b)
     resumed = [min(steps, default=0) for history, steps in runs if history.setting("checkpoint", "resume")]
-    start = max(resumed, default=0)
+    start = max(resumed, default=0)  # a resumed run lacks the steps before this one
     verdict = Verdict.DIFFERENT
     if settings or not common:
         verdict = Verdict.INCOMPARABLE

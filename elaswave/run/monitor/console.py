@@ -60,7 +60,7 @@ class PlainProgress:
             line = self._run.observe(event)
             is_news = line is not None and line.tone is not Tone.DETAIL
             is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
-            is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)
+            is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)  # only one worker writes these
             if is_news and (is_logging_worker or is_only_writer) and not is_printed:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
@@ -95,7 +95,7 @@ class Console:
         run = self.run
         state = run.step, run.loss, run.ranks, run.epoch, run.is_waiting, len(run.mttrs_s)
         if self._live is not None and state != self._shown_state:
-            self._live.start()  # hides the cursor: only from the first look on, as `finish` follows in any case
+            self._live.start()  # this hides the cursor, so it waits until here, where `finish` is sure to follow
             self._shown_state = state
             self._live.update(self._display(), refresh=True)
         return events

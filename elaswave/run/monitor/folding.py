@@ -80,6 +80,7 @@ class FoldedSteps:
     energy_nominal_j: float
 
     def has(self, step: int) -> bool:
+        """Return whether this step is one of the ordinary ones that were reduced to a few numbers."""
         index = step - self.first_step
         return 0 <= index < len(self.is_folded) and bool(self.is_folded[index])
 
@@ -121,6 +122,7 @@ def _chunks_of(path: Path) -> Iterator[tuple[int, bytes]]:
     with path.open("rb") as file:
         while data := file.read(CHUNK_BYTES):
             if end := data.rfind(b"\n") + 1:
+                # an incomplete last line is read again with the next chunk
                 offset = file.seek(end - len(data), 1) - end
                 yield offset, data[:end]
 
@@ -145,6 +147,7 @@ def _hash_of(micro_batches: tuple[int, ...]) -> int:
 def _first_step(path: Path) -> int | None:
     """Return the number of the first step that an event file has a commit of, or None if it has none."""
     for _, data in _chunks_of(path):
+        # more than one line, in case the first is torn
         if commits := _parse([line for line in data.split(b"\n") if _COMMIT in line][:3]):
             return int(commits[0]["step"])
     return None
@@ -160,16 +163,17 @@ class _Reader:
         self._first_step = min(step for step in map(_first_step, paths) if step is not None)
         self._rows = np.zeros(sum(sizes) // COMMIT_BYTES_MIN, _ROW)  # pages that stay empty take no memory
         self._num_rows = 0
-        self._stride = 100 * (1 + max(sizes) // (STEP_BYTES * SAMPLES * 100))  # every hundredth step has its spans
+        # Sample about `SAMPLES` places, at multiples of 100: workers record the spans of every hundredth step.
+        self._stride = 100 * (1 + max(sizes) // (STEP_BYTES * SAMPLES * 100))
         self._events: list[Event] = []
         self._chunks: list[_Chunk] = []
-        self._collectives = {"": 0}
-        self._energy_j = 0.0  # this and the next: of all commits
+        self._collectives = {"": 0}  # a small code for each name of a collective backend
+        self._energy_j = 0.0  # both energies are summed over all commits
         self._energy_nominal_j = 0.0
 
     def _is_sampled(self, step: Any) -> Any:
         """Return whether a step, or each of an array of steps, is in the regular sample that keeps its events."""
-        return step % self._stride < 2
+        return step % self._stride < 2  # two in a row, as a step's time is measured from the one before
 
     def add_chunk(self, path: Path, offset: int, data: bytes) -> None:
         """Enter the commits in some lines of an event file into the table of steps, and keep the other events.
@@ -215,6 +219,7 @@ class _Reader:
         for name, values in columns.items():
             rows[name][index[is_new]] = values[is_new]
             stored = rows[name][index]
+            # Losses are compared by their bits, so that NaN equals NaN.
             differs = stored.view(np.int64) != values.view(np.int64) if name == "loss" else stored != values
             rows["is_unusual"][index[differs]] = True
         rows["is_committed"][index] = True
@@ -252,10 +257,11 @@ class _Reader:
         """Return a mask of the steps that keep their events besides the sample: unusual ones, and those around them."""
         is_unusual = rows["is_unusual"].copy()
         for size in np.unique(rows["size"][rows["is_committed"]]):
-            if size > 1 << 20:
+            if size > 1 << 20:  # no step has so many micro-batches, so the file is damaged
                 raise Irregular
+            # A step is unusual unless it has each micro-batch exactly once.
             is_unusual |= (rows["size"] == size) & (rows["batches"] != np.uint64(_hash_of(tuple(range(size)))))
-        is_unusual[[0, -1]] = True
+        is_unusual[[0, -1]] = True  # the first and the last step
         is_unusual[1:] |= rows["epoch"][1:] != rows["epoch"][:-1]
         latest_t = np.maximum.accumulate(rows["t"])
         for event in self._events:

@@ -26,6 +26,7 @@ def held_out_line(result: HeldOut) -> str:
 
 
 def by_set(results: Sequence[HeldOut]) -> dict[str, list[HeldOut]]:
+    """Group evaluation results by the name of their held-out set."""
     series: dict[str, list[HeldOut]] = {}
     for result in results:
         series.setdefault(result.name, []).append(result)

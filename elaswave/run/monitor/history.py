@@ -120,6 +120,7 @@ class History:
 
     @cached_property
     def recovered_epochs(self) -> Sequence[int]:
+        """The numbers of the views that workers have entered by a recovery, in ascending order."""
         return sorted({report.epoch for report in self.recovered})
 
     @cached_property
@@ -206,7 +207,7 @@ def _valid_commits(
 ) -> tuple[Commit, ...]:
     """Return the commits that no rollback has voided, with the digest of a worker with wrong weights corrected.
 
-    Such a worker has had its share in the step before it was left out, so only its digest doesn't count.
+    Such a worker has computed its micro-batches before it was excluded, so its commit counts, except for the digest.
     """
     for event in went_back:
         commits = [commit for commit in commits if commit.step <= event.to or commit.epoch > event.epoch]
@@ -235,7 +236,7 @@ def _memberships(
     times = [commit.t for commit in commits]
     newest_steps = list(accumulate((commit.step for commit in commits), max))
     final_step = newest_steps[-1] if last_step is None and newest_steps else last_step
-    finishers = {commit.worker_id for commit in commits if commit.step == final_step}  # their end is no loss
+    finishers = {commit.worker_id for commit in commits if commit.step == final_step}  # their exit is no failure
     death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
 
     def step_at(t: float) -> int:
@@ -379,9 +380,9 @@ def config_toml(config: Mapping[str, Any]) -> str:
 
 def faults_toml(faults: Sequence[RecordedFault]) -> str:
     """Return a scenario in TOML that injects the recorded faults again."""
-    groups: dict[str, set[int]] = {}
+    groups: dict[str, set[int]] = {}  # the ranks of faults that are otherwise the same, by their TOML text
     for fault in faults:
-        if fault.what != "heal":
+        if fault.what != "heal":  # that event only records the end of another fault
             values = {"what": fault.what, "step": fault.step or 1, "phase": fault.phase or None, **fault.more}
             lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
             ranks = groups.setdefault("\n".join(["[[fault]]", *lines]), set())

@@ -125,7 +125,7 @@ def curve(points: Sequence[tuple[float, float]], recoveries: Sequence[MeasuredRe
     values = [value for _, value in points]
     low = 0.0 if from_zero else min(values)
     high = max(values)
-    pad = 0.06 * (high - low) or 0.5
+    pad = 0.06 * (high - low) or 0.5  # a flat curve needs some height, too
     x = markup.Axis(points[0][0], points[-1][0], LEFT, WIDTH - RIGHT)
     y = markup.Axis(low if from_zero else low - pad, high + pad, HEIGHT - BOTTOM, TOP)
     steps = markup.x_labels(x, HEIGHT - BOTTOM, lambda v: f"{v:,.0f}", 8, whole=True)

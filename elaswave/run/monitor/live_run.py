@@ -18,7 +18,7 @@ COMMITS_PER_MEMBER = 20
 MEMBERS_MIN = 8
 """A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
 PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
-# no set: in a damaged event a list may stand here
+# A tuple and not a set, as a damaged event's kind may be unhashable.
 _IRRELEVANT_KINDS = (
     Kind.STEP_COMMITTED,
     Kind.BALLOT,
@@ -64,7 +64,7 @@ class LiveRun(RunState):
             self._changes.append(event)
         if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
             self.awaited_survivors.setdefault(epoch, set()).add(worker_id)
-            self._wait_until_step = self.step + 1 + PATIENCE_STEPS
+            self._wait_until_step = self.step + 1 + PATIENCE_STEPS  # counted from the interrupted step
         return []
 
     def _measure_completed(self, worker_id: str) -> list[MeasuredRecovery]:

@@ -26,6 +26,7 @@ def el(name: str, *children: str, **attributes: object) -> Markup:
 
 
 def join(children: Sequence[str], between: str = "") -> Markup:
+    """Join pieces of a page, escaping those that are not `Markup` already."""
     return Markup(between.join(c if isinstance(c, Markup) else html.escape(c) for c in children))
 
 
@@ -116,6 +117,7 @@ def nice_ticks(low: float, high: float, count: int = 5) -> list[float]:
 
 
 def path(points: Sequence[tuple[float, float]]) -> str:
+    """Return the SVG path data of a line through these points."""
     return "M" + "L".join(f"{x:.1f},{y:.1f}" for x, y in points) if points else ""
 
 
@@ -147,9 +149,11 @@ def x_labels(
 
 
 def cross(x: float, y: float, size: float) -> Markup:
+    """Draw an X with its centre at (`x`, `y`), reaching `size` in each direction."""
     ends = [path([(x - size, y + way * size), (x + size, y - way * size)]) for way in (-1, 1)]
     return el("path", d="".join(ends), class_="cross")
 
 
 def empty(why: str) -> Markup:
+    """Return the paragraph that stands in for a chart without data, and says why."""
     return el("p", why, class_="empty")

@@ -27,7 +27,9 @@ class Pace:
 
     samples_per_step: int = 0  # 0 if it isn't known
     _most_tokens: int = 0  # of any step
-    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))  # all of one view
+    # the last steps, all of one view
+    _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
+    # steps at least `MARK_INTERVAL_S` apart
     _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
     _intervals_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
     _newest: Point | None = None
@@ -59,7 +61,7 @@ class Pace:
         previous, self._newest = self._newest, point
         if previous is None or previous.epoch != point.epoch:
             return
-        if not self._recent or self._recent[-1] is not previous:
+        if not self._recent or self._recent[-1] is not previous:  # a new view: begin anew
             for points in (self._recent, self._marks):
                 points.clear()
                 points.append(previous)
@@ -85,6 +87,7 @@ class Pace:
 
     @property
     def steps_per_s(self) -> float | None:
+        """Steps per second, over a longer time than `recent_rate`; None until two steps have had the same workers."""
         return _steps_per_s(self._marks[0], self._recent[-1]) if self._recent else None
 
     @property
@@ -94,7 +97,7 @@ class Pace:
 
     @property
     def unit(self) -> str:
-        """The name of what the rate counts. Tokens are the loss's targets, of which a classifier has one a sample."""
+        """The name of what the rate counts: "steps", "tokens", or "samples" if each sample has only one target."""
         if not (self._newest and self._newest.tokens):
             return "steps"
         return "samples" if self._most_tokens == self.samples_per_step else "tokens"
@@ -111,6 +114,7 @@ def _steps_per_s(first: Point, last: Point) -> float | None:
 
 
 def rate_number(rate: float) -> str:
+    """Format a rate with three significant digits, or as a whole number if it rounds to 100 or more."""
     return f"{rate:,.0f}" if rate >= 99.95 else f"{rate:#.3g}"
 
 

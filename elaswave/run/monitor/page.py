@@ -219,7 +219,7 @@ def _recoveries(report: RunReport) -> Markup:
         spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.usual_step_s))
         failure = numbered("rank", recovery.lost_ranks), str(recovery.step + 1)
         time_rows.append([*failure, *spent])
-        plan = _OLD_CHOICE.sub("", recovery.plan)
+        plan = _OLD_CHOICE.sub("", recovery.plan)  # removes a misleading remark that earlier releases stored
         plan += "" if recovery.superseded_by is None else " (overtaken by the next failure)"
         cost = _recomputed_text(recovery), size(recovery.bytes_moved)
         cost_rows.append([*failure, _failure_time(recovery), recovery.cause, *cost, plan])
@@ -237,6 +237,7 @@ def _recoveries(report: RunReport) -> Markup:
 
 
 def _failure_time(recovery: MeasuredRecovery) -> str:
+    """Format the time of a failure in UTC, with "about" if it is only an estimate."""
     if not is_time(recovery.fault_t):
         return "unknown"
     time = datetime.fromtimestamp(recovery.fault_t, UTC).strftime("%d %b %H:%M:%S")
@@ -269,7 +270,7 @@ def _steps_around(report: RunReport) -> list[Markup]:
 
 
 def _recomputed_text(recovery: MeasuredRecovery | Healing) -> str:
-    if not (recovery.recomputed or recovery.recomputed_share):  # a loop doesn't record it
+    if not (recovery.recomputed or recovery.recomputed_share):  # a script's own loop doesn't record these
         return "-"
     return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
@@ -302,7 +303,7 @@ def _changes(report: RunReport) -> Markup:
     for change in report.changes[:ROWS_MAX]:
         stall = milliseconds(change.stall_s)
         moved = size(change.bytes_moved)
-        plan = _OLD_CHOICE.sub("", change.plan)
+        plan = _OLD_CHOICE.sub("", change.plan)  # removes a misleading remark that earlier releases stored
         rows.append([change.cause, str(change.step + 1), str(change.members), stall, moved, plan])
     header = ["change", "from step", "workers", "delay, ms", "state moved", "plan"]
     note = "Joins and planned leaves take effect between two steps, and interrupt no worker."

@@ -84,5 +84,6 @@ def period_table(throughput: Throughput, unit: str, width: int) -> str:
 
 
 def _cause_lines(cause: str, width: int) -> list[str]:
+    """Wrap a period's causes to `width`; unless all fit in one line, each begins a new one."""
     parts = [cause] if len(cause) <= width else cause.split("; ")
     return [line for part in parts for line in textwrap.wrap(part, width, break_on_hyphens=False)]

@@ -128,7 +128,10 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
 
 
 def _in_force_from(event: Recovered | Slow | Replanned) -> tuple[int, int]:
-    """Return the view and the first step to which an event applies."""
+    """Return the view and the first step to which an event applies.
+
+    A new plan names its first step itself; the other events name the last step before the change.
+    """
     return event.epoch, event.step + (not isinstance(event, Replanned))
 
 
@@ -142,13 +145,14 @@ class _Setups:
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
         self._shares: dict[str, Share] = {}
         self.slowdowns: dict[str, float] = {}  # also of workers that have gone
-        # A loop's newcomer is a member while it catches up. Workers whose events lie on other disks count at once.
+        # A worker that joins later is a member while it still replays, so it counts only from its first commit. Workers
+        # whose events are not in this folder count at once.
         founders = history.views[0].worker_ids() if history.views else frozenset[str]()
         self._catching_up = set(history.writers - founders)
 
     def advance(self, commits: Sequence[Commit]) -> _Setup:
         """Go on to the step with these commits, and return its setup: who computed which share, and who was slow."""
-        epoch = max(commit.voted for commit in commits)
+        epoch = max(commit.voted for commit in commits)  # the view in which the workers have voted on the step
         while self._pending and _in_force_from(self._pending[0]) <= (epoch, commits[0].step):
             self._apply(self._pending.popleft())
         self._catching_up.difference_update(commit.worker_id for commit in commits)
@@ -180,6 +184,7 @@ class _Setups:
             self.slowdowns[target] = event.factor
         else:
             self.slowdowns.pop(target, None)
+        # its count before and after the event
         if event.micro_batches and event.micro_batches[0] != event.micro_batches[-1]:
             # runs of earlier releases have no `replanned` that would tell the others' new shares
             for worker_id in self._shares.keys() & members.values():
@@ -250,7 +255,10 @@ def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodC
 
 
 def _detection_steps(history: History) -> int:
-    """Return for how many steps a straggler slows the job down before it is found."""
+    """Return for how many steps a straggler slows the job down before it is found.
+
+    It must be slow in several reports in a row, and may have slowed down just after a report.
+    """
     every = as_integer(history.setting("planner", "measure_steps")) or Planner().measure_steps
     reports = as_integer(history.setting("planner", "slow_reports")) or Planner().slow_reports
     return every * (reports + 1)

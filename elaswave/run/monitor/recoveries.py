@@ -75,6 +75,7 @@ class MeasuredRecovery:
 
     @property
     def usual_step_s(self) -> float | None:
+        """The seconds of a healthy step before the failure: what remains of the MTTR without the stall."""
         return None if self.mttr_s is None or self.stall_s is None else self.mttr_s - self.stall_s
 
 
@@ -106,6 +107,7 @@ def healings(history: History) -> tuple[Healing, ...]:
     """Return the repairs of corrupted state, which are further recoveries within a view."""
     commits_of = _by_worker(history.commits)
     result = []
+    # A view's first recovery only enters that view.
     repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
     for group in repairs:
         if group[0].cause == FOR_STRAGGLER:
@@ -223,6 +225,7 @@ def _recovery(
         report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in survivors
     }
     dead = history.dead_workers
+    # A survivor that died before its next commit can't be the slowest.
     awaited = [
         report for report in survivors if next_t[report.worker_id] < _NEVER or report.worker_id not in dead
     ] or survivors
@@ -315,7 +318,7 @@ def _faults(
     return [
         fault
         for fault in history.faults
-        if fault.what != "wrong"  # which costs no worker until it is found
+        if fault.what != "wrong"  # injected corruption costs no worker until it is found
         if fault.t <= until and fault.rank in lost_ranks and (not pids or fault.pid is None or fault.pid in pids)
     ]
 

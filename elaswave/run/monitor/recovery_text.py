@@ -22,6 +22,7 @@ def recovered_line(recovery: MeasuredRecovery) -> str:
 
 
 def _times(recovery: MeasuredRecovery) -> str:
+    """Say how long the recovery took, and how long after the failure the interrupted step ended."""
     ended = f"step {recovery.step + 1} ended {duration(recovery.mttr_s)} after the failure"
     return f"recovered in {duration(sum(recovery.phases_s.values()))}; {ended}"
 

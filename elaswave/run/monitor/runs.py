@@ -55,7 +55,10 @@ def read_long_history(run_folder: Path, bytes_min: int = LONG_BYTES) -> "History
 
 
 def is_over(run: "RunState") -> bool:
-    """Return whether all agents of a run have ended, as far as this machine can see."""
+    """Return whether all agents of a run have ended, as far as this machine can see.
+
+    Agents on other machines can't be seen: they count as ended once no event has come for `SILENT_S`.
+    """
     are_running = [_is_running(agent) for agent in run.agents.values()]
     if any(are_running):
         return False
@@ -64,7 +67,7 @@ def is_over(run: "RunState") -> bool:
 
 def _is_running(agent: "Agent") -> bool | None:
     """Return whether an agent's process is running; None if it is on another machine."""
-    ticks = agent.started_ticks or processes.started_ticks(agent.pid)
+    ticks = agent.started_ticks or processes.started_ticks(agent.pid)  # the start time tells a reused pid apart
     if processes.exists(agent.pid, ticks):
         return processes.is_alive(agent.pid, ticks)
     here = agent.host == processes.host_id() if agent.host else agent.address in LOOPBACK

@@ -26,7 +26,7 @@ class Restart:
 @dataclass(slots=True, kw_only=True)
 class ScriptRun:
     name: str
-    start: int = 0  # the newest
+    start: int = 0  # the number of the newest start of the script's processes
     end: str = ""  # of that start, a `ScriptEnd`; empty while it runs
     restarts: list[Restart] = field(default_factory=list)
     _first: ScriptStep | None = None  # this and the next: of the newest start that has taken steps
@@ -34,7 +34,7 @@ class ScriptRun:
     _failed_t: float | None = None  # the earliest sign of the failure that is pending
     _timed_steps: int = 0  # this and the next: between the first and the last steps of all starts
     _timed_s: float = 0.0
-    _interrupted_start: int | None = None  # while a restart is pending
+    _interrupted_start: int | None = None  # the start that has failed, until a later one takes a step
 
     @property
     def mttrs_s(self) -> list[float]:
@@ -51,7 +51,7 @@ class ScriptRun:
 
     @property
     def has_stepped(self) -> bool:
-        """Whether the newest start has taken a step."""
+        """Whether the script has taken a step since its processes were last started."""
         return self._last is not None and self._last.start == self.start
 
     def note_start(self, event: ScriptStarted) -> bool:
@@ -99,7 +99,7 @@ class ScriptRun:
         else:
             return False
         self._last = event
-        if event.start == self._interrupted_start:  # the last step before the failure is told after it
+        if event.start == self._interrupted_start:  # the last step before a failure may be recorded after it
             self._update(step=event.step, steps_per_s_before=self._rate())
         elif self._interrupted_start is not None:
             self._update(mttr_s=max(0.0, event.done_t - self.restarts[-1].fault_t))
@@ -123,6 +123,7 @@ class ScriptRun:
             self.restarts.append(Restart(step=step, fault_t=self._failed_t or done_t, steps_per_s_before=self._rate()))
 
     def _update(self, **values: Any) -> None:
+        """Change fields of the newest restart."""
         self.restarts[-1] = replace(self.restarts[-1], **values)
 
     def _rate(self) -> float | None:

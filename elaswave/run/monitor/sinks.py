@@ -111,6 +111,7 @@ class LoggerSink:
     """
 
     def __init__(self, logger: Logger | Callable[[], Any]) -> None:
+        # A logger's class has `log`, too, but must be called like any other factory.
         ready = isinstance(logger, Logger) and not isinstance(logger, type)
         self._create_logger: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
         self._logging_worker = LoggingWorker()

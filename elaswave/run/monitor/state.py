@@ -243,6 +243,7 @@ class RunState:
         return f"step {self.step} (loop {self.loop} ends at {self.total_steps})"
 
     def time_left_text(self) -> str:
+        """Return the remaining time as text, if known; from a script's second loop on, that of the present loop."""
         if (seconds := self.left_s) is None:
             return ""
         return f"{time_left(seconds)} left" + (" in it" if self.loop > 1 else "")
@@ -274,7 +275,10 @@ class RunState:
         return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
 
     def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
-        """Return what the worker of a rank is doing, in words; `ended`: the run has ended."""
+        """Return what the worker of a rank is doing, in words; "free" means that no worker holds the rank.
+
+        `ended` says that the whole run has ended.
+        """
         if 0 < self.total_steps <= slot.step:
             return "done"
         if ended:
@@ -317,6 +321,7 @@ class RunState:
     # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
 
     def _on_node(self, event: RawEvent) -> None:
+        """Note the process, host and address of a node's agent."""
         host = str(event.get("host", ""))
         address = str((event.get("address") or [""])[0])
         self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
@@ -342,7 +347,7 @@ class RunState:
         if self.script is not None:  # its members are nodes
             return None
         known_ends = {*self._dead_workers, *self._left_workers, *(worker_id for _, worker_id, _ in members)}
-        has_unexplained_end = any(slot.worker_id not in known_ends for slot in self.members)  # such as with its node
+        has_unexplained_end = any(slot.worker_id not in known_ends for slot in self.members)  # as when its node is lost
         for slot in self.rank_states.values():
             slot.is_member = False
         for member in members:
@@ -366,7 +371,7 @@ class RunState:
         t = float(event["t"])
         if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
             return None
-        self.error = ""  # it was that of a node which others have gone on without
+        self.error = ""  # training goes on, so an earlier error of a node has not ended the job
         self._has_node_ended_job = False
         is_new = step > self.step
         if is_new:
@@ -436,6 +441,7 @@ class RunState:
         return held_out_line(read(HeldOut, event)), Tone.GOOD
 
     def _on_span(self, event: RawEvent) -> None:
+        """Note the phase of a recovery that a worker has reported last; other spans are ignored."""
         if event["name"] in PHASES:
             self._rank_state(event["rank"]).phase = str(event["name"])
 
@@ -456,7 +462,7 @@ class RunState:
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
         self._left_workers.add(str(event.get("worker_id")))
-        if event.get("reason") == GOES_BACK:
+        if event.get("reason") == GOES_BACK:  # it only restarts from a checkpoint
             return None
         self._leave_reasons.add(str(event.get("reason", "")))
         self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
@@ -480,6 +486,7 @@ class RunState:
         return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
 
     def _on_spare(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """Note that a spare worker is ready, or has been activated; return a message for the latter."""
         if event["what"] == "ready":
             self.spare_pids.add(int(event["pid"]))
             return None
@@ -487,7 +494,10 @@ class RunState:
         return f"spare activated (pid {event['pid']})", Tone.DETAIL
 
     def _on_waiting(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note the beginning or the end of a wait. Every survivor records the end, but only the first gets a line."""
+        """Note that the survivors begin or end a wait for replacements, and return its message.
+
+        Every survivor records the end, but only the first such event gets a message.
+        """
         waiting = read(Waiting, event)
         if waiting.waited_s is None:
             self._wait_step = max(self.step, waiting.step)
@@ -516,10 +526,11 @@ class RunState:
         return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
 
     def _on_slow(self, event: RawEvent) -> tuple[str, Tone]:
+        """Note that a rank has become a straggler or is back to normal speed, and return the event's message."""
         slot = self._rank_state(event["target_rank"])
         slot.slowdown = float(event["factor"]) if event["slow"] else 1.0
         if counts := event.get("micro_batches"):
-            slot.micro_batches = int(counts[-1])
+            slot.micro_batches = int(counts[-1])  # the event has the count before and after the change
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
     def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:
@@ -539,6 +550,7 @@ class RunState:
         return message, Tone.GOOD if what == "back" else Tone.BAD
 
     def _on_scales(self, event: RawEvent) -> tuple[str, Tone]:
+        """Return the message of an event about the fixed-point scales of the gradient sums."""
         return f"step {event.get('step')}: {event['message']}", Tone.CALM
 
     def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
@@ -657,6 +669,7 @@ class RunState:
                 slot.is_member = False
 
     def _on_ended(self, event: RawEvent) -> None:
+        """Note the job's exit status, its results on a trace of spot capacity, and planned faults that never came."""
         self._exit_status = int(event["status"])
         self.trace = {name: float(value) for name, value in as_mapping(event.get("trace")).items()}
         self._missed_faults = tuple(map(str, event.get("missed_faults") or ()))

@@ -77,14 +77,17 @@ class Ledger:
 
     @property
     def unconfirmed_samples(self) -> int:
+        """Samples that were trained, but whose worker died before it could record them."""
         return self.samples_per_micro_batch * sum(len(step.unconfirmed) for step in self.steps)
 
     @property
     def disagreements(self) -> tuple[int, ...]:
+        """The numbers of the steps for which ranks have recorded different losses or digests."""
         return tuple(step.step for step in self.steps if not step.do_ranks_agree)
 
 
 def micro_batches_per_step(config: Mapping[str, Any]) -> int | None:
+    """Return the micro-batches of a step by a run's stored config; None if that is missing or implausible."""
     size, batch = (as_mapping(config.get("training")).get(key) for key in ("micro_batch_size", "train_batch_size"))
     expected = batch // size if isinstance(size, int) and isinstance(batch, int) and size > 0 else None
     return expected if expected is not None and expected <= MICRO_BATCHES_MAX else None
@@ -118,6 +121,7 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
     `expected` is the number of micro-batches in a usual step. An unconfirmed one is in the sum, but its worker died
     before it could record that.
     """
+    # A commit may name another number of micro-batches for its step.
     expected = next((commit.of for commit in commits if commit.of is not None), expected)
     final_commits = _final_attempt(commits, expected)
     counts = Counter(micro_batch for commit in final_commits for micro_batch in commit.micro_batches)
@@ -154,7 +158,7 @@ def _final_attempt(commits: Sequence[Commit], expected: int | None) -> list[Comm
     """Return those commits of a step that count, one for each worker.
 
     When the newest view's ranks account for the whole step, the step was replayed there and earlier commits were
-    rolled back. Otherwise one attempt was finished over two views, and a rank's newest word counts.
+    rolled back. Otherwise one attempt was finished over two views, and a rank's newest commit counts.
     """
     newest_epoch = max(commit.epoch for commit in commits)
     newest = _newest_by_worker(commit for commit in commits if commit.epoch == newest_epoch)

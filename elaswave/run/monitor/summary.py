@@ -261,6 +261,7 @@ class RunReport:
 
     @property
     def unmet_faults(self) -> tuple[str, ...]:
+        """A sentence for each planned fault that never came or was never detected; none while the run goes on."""
         return () if self.status.is_ongoing else self.history.run.unmet_faults
 
     @property
@@ -316,10 +317,11 @@ def build_report(history: History, reference: History | None = None, *, over: bo
 def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
     """Yield the text of `report.json` in pieces, as it has the loss and digest of perhaps millions of steps."""
     values = _without_lists_of_steps(report)
+    # Serialize all else with a unique placeholder for the two lists, and stream these into the gaps.
     place = secrets.token_hex()
     values["steps"] |= {"losses": place, "digests": place}
     *texts, end = json.dumps(values, indent=indent, allow_nan=False).split(f'"{place}"')
-    for column, text in enumerate(texts, start=1):
+    for column, text in enumerate(texts, start=1):  # a result is (step, loss, digest)
         yield f"{text}["
         entries = (result[column] for result in report.ledger.results())
         separator = ""

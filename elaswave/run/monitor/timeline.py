@@ -134,7 +134,7 @@ class Utilization:
         """Return the median share of time in which workers computed, before a recovery and after it."""
         numbers = [step for step, *_ in self.steps]
         first = bisect_right(numbers, recovery.step)
-        second = bisect_right(numbers, recovery.step + 1)
+        second = bisect_right(numbers, recovery.step + 1)  # skips the interrupted step
         earliest = recovery.step - UTILIZATION_STEPS
         before = [busy for step, busy, _ in self.steps[:first][-UTILIZATION_STEPS:] if step > earliest]
         after = [busy for _, busy, epoch in self.steps[second:][:UTILIZATION_STEPS] if epoch == recovery.epoch]

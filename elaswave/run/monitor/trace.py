@@ -25,7 +25,10 @@ def _trace_pid(rank: int | None) -> int:
 
 
 def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
-    """Yield the trace's metadata events, which name a process after each rank, and a thread after each worker."""
+    """Yield the trace's metadata events, which name a process after each rank, and a thread after each worker.
+
+    Process 0 stands for the whole job, so a rank's process is its number plus one.
+    """
 
     def name(kind: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
         return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": arguments}
@@ -48,7 +51,7 @@ def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Ite
             "ph": "X",
             "name": span.name,
             "cat": "recovery" if span.name in PHASES else "step",
-            "pid": member.rank + 1,
+            "pid": member.rank + 1,  # process 0 is the whole job
             "tid": lane,
             "ts": round(1e6 * (span.t0 - history.started_t), 1),
             "dur": max(0.0, round(1e6 * (span.t1 - span.t0), 1)),
