@@ -156,7 +156,7 @@ def ddp(job: JobSize) -> Cost:
     The numbers are bytes per parameter: an all-reduce of float32 receives 8, accumulating a gradient reads and writes
     12, AdamW reads and writes 28, and the device holds 20.
     """
-    exchange_s = _received(job, 8) / _between_devices(job)
+    exchange_s = _received(job, 8) / _device_bandwidth(job)
     step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
     return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
 
@@ -172,7 +172,7 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
     exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
     unhidden_s = _unhidden_s(job, exchange_s) if nccl else exchange_s
     idle_s = VOTE_S + WHOLE_CALLS * job.layers / job.python_calls
-    failure = _whole_failure(job, nccl) if job.workers > 1 else None
+    failure = _unsharded_failure(job, nccl) if job.workers > 1 else None
     return Cost(
         # 16 bytes: a float32 weight, its gradient and AdamW's two moments
         device_bytes=(16 + width + width / job.workers) * job.model_parameters,
@@ -184,13 +184,13 @@ def whole(job: JobSize, *, nccl: bool) -> Cost:
     )
 
 
-def _whole_failure(job: JobSize, nccl: bool) -> Failure:
+def _unsharded_failure(job: JobSize, nccl: bool) -> Failure:
     """Estimate the time that one worker's failure costs a job with an unsharded model."""
     return Failure(
         repeated_s=_extra_batches(job) / job.batches * _compute_s(job),
-        moving_s=12 * job.model_parameters / _through_hosts(job),  # a float32 weight and AdamW's two moments
+        moving_s=12 * job.model_parameters / _host_bandwidth(job),  # a float32 weight and AdamW's two moments
         pinning_s=0.0,
-        nccl_s=nccl * (ABORT_S + 2 * _forming_s(job)),
+        nccl_s=nccl * (ABORT_S + 2 * _nccl_startup_s(job)),
         short_handed_s=_short_handed_s(job),
     )
 
@@ -205,7 +205,7 @@ def _short_handed_s(job: JobSize) -> float:
     return job.worker_start * _extra_batches(job) / (job.batches + _extra_batches(job))
 
 
-def _forming_s(job: JobSize) -> float:
+def _nccl_startup_s(job: JobSize) -> float:
     """Return the seconds that NCCL takes to form among the job's workers."""
     return job.nccl_start * max(1.0, job.workers / 8) ** 0.5
 
@@ -218,7 +218,7 @@ def fsdp(job: JobSize) -> Cost:
     """
     model = _model_size(job, job.shards)
     parts = _parts(job)
-    exchange_s = job.batches * sum(_received(part, 8) / _between_devices(part) for part in parts)
+    exchange_s = job.batches * sum(_received(part, 8) / _device_bandwidth(part) for part in parts)
     return Cost(
         device_bytes=16 * model.trained_elements / job.shards + memory.BLOCK_WIDTH * model.block_elements,
         received_bytes=job.batches * sum(_received(part, 8) for part in parts) + sum(_activation_bytes(job)),
@@ -232,10 +232,10 @@ def _parts(job: JobSize) -> list[JobSize]:
     The workers of such a job are those that shard the part. With expert parallelism the routed experts are a second
     part, as another number of workers may shard them.
     """
-    of_experts = job.expert_parameters if job.ep > 1 else 0.0
+    expert_parameters = job.expert_parameters if job.ep > 1 else 0.0
     return [
         replace(job, model_parameters=size / by, workers=job.workers // by, per_node=max(1, job.per_node // by))
-        for size, by in ((job.model_parameters - of_experts, job.tp), (of_experts, job.ep))
+        for size, by in ((job.model_parameters - expert_parameters, job.tp), (expert_parameters, job.ep))
         if size
     ]
 
@@ -245,10 +245,10 @@ def _activation_bytes(job: JobSize) -> tuple[float, float, float]:
 
     The figures assume that nothing is computed twice.
     """
-    of_own_tokens = 2 * job.tokens * job.width * job.layers  # 2 bytes for each bfloat16
+    hidden_state_bytes = 2 * job.tokens * job.width * job.layers  # 2 bytes for each bfloat16
     return (
-        2 * TENSOR_EXCHANGES * of_own_tokens * (job.tp - 1),
-        4 * KEY_SHARE * of_own_tokens * (job.cp - 1),  # keys and values, and their gradients
+        2 * TENSOR_EXCHANGES * hidden_state_bytes * (job.tp - 1),
+        4 * KEY_SHARE * hidden_state_bytes * (job.cp - 1),  # keys and values, and their gradients
         _experts_of(job).token_bytes(job.ep, job.tokens),
     )
 
@@ -258,12 +258,12 @@ def _activations_s(job: JobSize) -> float:
 
     Tokens go to their experts directly, and all else travels in rings.
     """
-    of_tensor, of_context, of_experts = _activation_bytes(job)
-    tensor_rate = _between_devices(replace(job, workers=job.tp))
-    context_rate = _between_devices(replace(job, workers=job.cp, per_node=max(1, job.per_node // job.tp)))
-    far_share = max(0, job.ep - job.per_node) / max(1, job.ep - 1)
-    experts_s = of_experts * max((1 - far_share) / job.nvlink, far_share / job.network)
-    return of_tensor / tensor_rate + of_context / context_rate + experts_s
+    tp_bytes, cp_bytes, ep_bytes = _activation_bytes(job)
+    tensor_rate = _device_bandwidth(replace(job, workers=job.tp))
+    context_rate = _device_bandwidth(replace(job, workers=job.cp, per_node=max(1, job.per_node // job.tp)))
+    remote_fraction = max(0, job.ep - job.per_node) / max(1, job.ep - 1)
+    experts_s = ep_bytes * max((1 - remote_fraction) / job.nvlink, remote_fraction / job.network)
+    return tp_bytes / tensor_rate + cp_bytes / context_rate + experts_s
 
 
 def sharded(job: JobSize, *, nccl: bool) -> Cost:
@@ -275,7 +275,7 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     model = _model_size(job, job.shards)
     shard_bytes = model.state_bytes / job.shards
     copied_bytes = _remote_copies(job) * shard_bytes
-    travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _through_hosts(job))
+    travel_s = shard_bytes / job.pcie + copied_bytes / (min(job.network, job.pcie) if nccl else _host_bandwidth(job))
     batches_s = _sharded_batches_s(job, width, nccl)
     snapshot_s = max(0.0, travel_s - batches_s) if nccl else travel_s
     scan_s = _scan_s(job, width + 4 + 28 + 16) / job.workers  # sums become gradients; AdamW; digests
@@ -283,11 +283,11 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     step_s = batches_s + scan_s + snapshot_s + idle_s
     failure_of = _group_failure if job.partners > 1 else _sharded_failure
     failure = failure_of(job, step_s, nccl) if job.copies and job.workers > 1 else None
-    of_weights = job.batches * sum(_received(part, _sent_width(job, part, nccl) + 4) for part in _parts(job))
+    fsdp_bytes = job.batches * sum(_received(part, _sent_width(job, part, nccl) + 4) for part in _parts(job))
     return Cost(
         device_bytes=_device_bytes(job, job.shards, nccl=nccl),
         host_bytes=_host_bytes(job, job.shards),
-        received_bytes=of_weights + sum(_activation_bytes(job)) + copied_bytes,
+        received_bytes=fsdp_bytes + sum(_activation_bytes(job)) + copied_bytes,
         step_s=step_s,
         snapshot_s=snapshot_s,
         determinism_s=_determinism_s(job),
@@ -297,8 +297,8 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
 
 
 def _device_bytes(job: JobSize, shards: int, *, nccl: bool) -> float:
-    of_nccl = memory.connection_bytes(shards, job.partners, job.per_node, job.numerics) if nccl else 0
-    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) + of_nccl
+    nccl_bytes = memory.connection_bytes(shards, job.partners, job.per_node, job.numerics) if nccl else 0
+    return memory.device_bytes(_model_size(job, shards), shards, job.numerics) + nccl_bytes
 
 
 def _model_size(job: JobSize, shards: int) -> memory.ModelSize:
@@ -332,7 +332,7 @@ def _remote_copies(job: JobSize) -> int:
 
 def _moving_s(job: JobSize, shards: int) -> float:
     """Return the seconds in which a worker collects its shard on the host, checks its digest, and uploads it."""
-    byte_s = 1 / _through_hosts(job) + 1 / job.host_sums + 1 / job.pcie
+    byte_s = 1 / _host_bandwidth(job) + 1 / job.host_sums + 1 / job.pcie
     return byte_s * _model_size(job, shards).state_bytes / shards
 
 
@@ -346,7 +346,7 @@ def _group_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
         repeated_s=step_s,
         moving_s=moving_s,
         pinning_s=_host_bytes(job, job.shards) / job.pinning,
-        nccl_s=nccl * (ABORT_S + max(0.0, _forming_s(job) - moving_s)),
+        nccl_s=nccl * (ABORT_S + max(0.0, _nccl_startup_s(job) - moving_s)),
         short_handed_s=job.worker_start,
     )
 
@@ -366,7 +366,7 @@ def _sharded_failure(job: JobSize, step_s: float, nccl: bool) -> Failure:
         repeated_s=step_s,
         moving_s=sum(reshardings_s),
         pinning_s=pinned_bytes / job.pinning,
-        nccl_s=nccl * (ABORT_S + sum(max(0.0, _forming_s(job) - moving_s) for moving_s in reshardings_s)),
+        nccl_s=nccl * (ABORT_S + sum(max(0.0, _nccl_startup_s(job) - moving_s) for moving_s in reshardings_s)),
         short_handed_s=_short_handed_s(job) if has_room else job.worker_start,
     )
 
@@ -463,9 +463,9 @@ def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
         scanned_width = min(rounded_width, sent_width) * job.batches + rounded_width * (job.batches - 1) / part.workers
         compute_s += _scan_s(part, scanned_width)
         if nccl:
-            width_s = job.batches * _received(part, 1) / _between_devices(part)
-            compute_s += CONTENTION * max(0, sent_width - 4) * width_s
-            exchange_s += (sent_width + 4) * width_s  # 4 bytes: two gathers of the weights in bfloat16
+            s_per_byte = job.batches * _received(part, 1) / _device_bandwidth(part)
+            compute_s += CONTENTION * max(0, sent_width - 4) * s_per_byte
+            exchange_s += (sent_width + 4) * s_per_byte  # 4 bytes: two gathers of the weights in bfloat16
         else:  # the host waits for each exchange
             compute_s += job.batches * (2 * _exchange_s(part, 2, nccl) + _exchange_s(part, width, nccl, sums=True))
     return max(compute_s, exchange_s)
@@ -476,10 +476,10 @@ def _carried_activations_s(job: JobSize, nccl: bool) -> float:
 
     NCCL only moves the addends of a sum, which are half of a ring's bytes; their receiver adds each in a pass.
     """
-    of_tensor, of_context, of_experts = _activation_bytes(job)
+    tp_bytes, cp_bytes, ep_bytes = _activation_bytes(job)
     if not nccl:
-        return (of_tensor + of_context + of_experts) * (1 / _through_hosts(job) + 2 / job.pcie)
-    return _activations_s(job) + 3 * (of_tensor + of_context) / 2 / job.device_speed
+        return (tp_bytes + cp_bytes + ep_bytes) * (1 / _host_bandwidth(job) + 2 / job.pcie)
+    return _activations_s(job) + 3 * (tp_bytes + cp_bytes) / 2 / job.device_speed
 
 
 def fits(job: JobSize, cost: Cost) -> bool:
@@ -540,12 +540,12 @@ def _received(job: JobSize, width: float) -> float:
     return width * job.model_parameters * (1 - 1 / job.workers)
 
 
-def _between_devices(job: JobSize) -> float:
+def _device_bandwidth(job: JobSize) -> float:
     """Return the bytes per second of an exchange directly between devices."""
     return job.nvlink if job.workers <= job.per_node else min(job.nvlink, job.network * job.per_node)
 
 
-def _through_hosts(job: JobSize) -> float:
+def _host_bandwidth(job: JobSize) -> float:
     """Return the bytes per second of an exchange through the hosts' memory."""
     return job.host_reads if job.workers <= job.per_node else min(job.host_reads, job.network)
 
@@ -557,7 +557,7 @@ def _exchange_s(job: JobSize, width: float, nccl: bool, *, sums: bool = False) -
         return 0.0
     if nccl:
         blocks_s = job.model_parameters / (NCCL_BLOCK * job.workers) * NCCL_BLOCK_S
-        return _received(job, width) / _between_devices(job) + _scan_s(job, 2 * width) + blocks_s
-    host_s = _received(job, width) / _through_hosts(job) + sums * size / job.host_sums
+        return _received(job, width) / _device_bandwidth(job) + _scan_s(job, 2 * width) + blocks_s
+    host_s = _received(job, width) / _host_bandwidth(job) + sums * size / job.host_sums
     blocks = job.model_parameters / min(LINKS_BLOCK * job.workers, LINKS_BLOCK_MAX)
     return max(host_s, size / job.pcie) + blocks * LINKS_BLOCK_S

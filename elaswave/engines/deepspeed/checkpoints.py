@@ -247,7 +247,7 @@ def _read_native(
     first_state = _native_state(rank_states[0], 0)
     kinds |= {name: value.dtype for name, value in first_state.items() if getattr(value, "shape", ())}
     target = TensorBlock(kinds, count(layout.ranges(rank)))
-    local = 0
+    shard_offset = 0
     for first, last in layout.ranges(rank):
         start = 0  # where this rank's partition of this group begins in the flat state
         for group in _group_numbers(rank_states[0]):
@@ -256,12 +256,12 @@ def _read_native(
                 low = max(first, start)
                 high = min(last, start + len(weights))
                 if low < high:
-                    offset = local + low - first
+                    offset = shard_offset + low - first
                     for name, target_tensor in target.tensors.items():
                         values = weights if name == MASTER else _native_state(rank_state, group)[name]
                         target_tensor[offset : offset + high - low].copy_(values[low - start : high - start])
                 start += len(weights)
-        local += last - first
+        shard_offset += last - first
     return target, _native_scalars(rank_states[0])
 
 

@@ -394,15 +394,15 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     # the optimizer may be of the handle's parameters
     if any(id(parameter) not in index_of for _, parameter in parameters):
         index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
-    numbers: list[int | None] = [None] * len(table.parameters)
+    group_numbers: list[int | None] = [None] * len(table.parameters)
     for number, parameter in parameters:
         if id(parameter) not in index_of:
             problem = f"group {number} has a parameter of shape {tuple(parameter.shape)} that the model lacks"
             remedy = "make the optimizer of parameters of the modules given to job.pipeline, or of what that returned"
             why = f"{problem}; {remedy}"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
-        numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
-    return schema.make_groups(table.parameters, numbers, options_of(optimizer))
+        group_numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
+    return schema.make_groups(table.parameters, group_numbers, options_of(optimizer))
 
 
 def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:

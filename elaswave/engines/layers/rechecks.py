@@ -180,10 +180,10 @@ class LayersRechecks:
         if len({digest for digests in rounds for digest in digests}) == 1:
             self.num_compared = len(tasks)
             return None
-        finding = self._hold_inquiry(tasks, rounds)
+        finding = self._diagnose_mismatch(tasks, rounds)
         return None if finding is None else referee.rule_on(self._members, finding, chance, steps_repeat=True)
 
-    def _hold_inquiry(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
+    def _diagnose_mismatch(self, tasks: Sequence[Task], earlier_rounds: Sequence[Sequence[int]]) -> Finding | None:
         """Find out why pipelines got different gradients for one micro-batch, and return the referee's finding.
 
         The tasks are computed three more times, the last with a log of operations. `earlier_rounds` has each pipeline's

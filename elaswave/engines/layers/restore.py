@@ -180,8 +180,8 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
             origin = _origin_in_members(engine, decision, survey)
         served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
         if isinstance(decision, RestorePlan) and engine.member.config.snapshot.verify:
-            of_states = {shard: digests.state for shard, digests in served.items()}
-            damaged = find_damaged_shards(engine, decision, known_damaged, of_states)
+            state_digests = {shard: digests.state for shard, digests in served.items()}
+            damaged = find_damaged_shards(engine, decision, known_damaged, state_digests)
         table = torch.tensor([len(damaged), *_combined(engine.stage, served.values())], dtype=torch.int64)
         engine.member.world().all_reduce(table)
         num_damaged, total, *weight_digests = table.tolist()

@@ -132,11 +132,11 @@ class Holders:
 
     def _extended_table(self) -> tuple[Table, tuple[str, ...]]:
         """Return the table with holders added for the optimizer's new parameters, and the members it is for."""
-        rows = self._holders_by_parameter()
+        known_holders = self._holders_by_parameter()
         ids = self._workers.ids
-        new = [parameter for parameter, row in zip(self._parameters, rows, strict=True) if row is None]
-        added = iter(self._assign(new, ids))
-        return [row or next(added) for row in rows], self._table_workers or ids
+        new = [parameter for parameter, holders in zip(self._parameters, known_holders, strict=True) if holders is None]
+        new_holders = iter(self._assign(new, ids))
+        return [holders or next(new_holders) for holders in known_holders], self._table_workers or ids
 
     @torch.no_grad()
     def _after_step(self, *_: object) -> None:

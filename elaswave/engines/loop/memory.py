@@ -25,23 +25,23 @@ def check_fit(
 ) -> None:
     """Raise NotElastic if weights, gradients, their sums and the state of these optimizers exceed the device."""
     trained = [parameter for parameter in parameters if parameter.requires_grad]
-    used = {parameter.device for parameter in trained}
-    if len(used) != 1 or any(parameter.dtype in (torch.float64, torch.complex128) for parameter in trained):
+    used_devices = {parameter.device for parameter in trained}
+    if len(used_devices) != 1 or any(parameter.dtype in (torch.float64, torch.complex128) for parameter in trained):
         return  # the sums are then in host memory
-    (device,) = used
+    (device,) = used_devices
     available = devices.memory(device).total_bytes
     if not available:
         return
     elements = sum(parameter.numel() for parameter in trained)
-    gradients = sum(parameter.nbytes for parameter in trained if parameter.grad is None)
-    fixed = torch.accelerator.memory_allocated(device) + gradients
+    gradient_bytes = sum(parameter.nbytes for parameter in trained if parameter.grad is None)
+    other_bytes = torch.accelerator.memory_allocated(device) + gradient_bytes
 
     def needed(kind: Numerics) -> int:
-        return fixed + elements * dtype_of_sums(kind, device).itemsize
+        return other_bytes + elements * dtype_of_sums(kind, device).itemsize
 
     if needed(numerics) + elements * STATE_BYTES_MAX <= available:  # fits with any optimizer
         return
-    fixed += sum(_state_to_come(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups)
+    other_bytes += sum(_state_to_come(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups)
     if needed(numerics) <= available:
         return
     problem = f"needs {size(needed(numerics))} on {device} before any activation, and it has {size(available)}"

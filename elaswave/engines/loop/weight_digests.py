@@ -59,8 +59,8 @@ class WeightDigests:
         self._slices: SliceDigests = {}
         self._stamps = dict[str, Hashable]()  # each frozen weight's address and version at the last full read
         self._changing = set[str]()  # names of frozen weights that have changed unnoticed by torch
-        self._are_steady = False  # no stamp has changed between the last two full reads
-        self._complete_step = 0  # the step of the last full read
+        self._are_stamps_steady = False  # no stamp has changed between the last two full reads
+        self._last_full_read_step = 0  # the step of the last full read
 
     def start(self, weights: Weights, step: int, *, reads_all: bool) -> Digests:
         """Start to digest the weights after a step, so that workers can compare them; return the `Digests`.
@@ -70,7 +70,7 @@ class WeightDigests:
         """
         frozen = self._frozen_among(weights)
         stamps = _stamps_of(frozen)
-        if reads_all or stamps != self._stamps or not (self._are_steady and self._has_same_slice(frozen, step)):
+        if reads_all or stamps != self._stamps or not (self._are_stamps_steady and self._has_same_slice(frozen, step)):
             self._read_all(frozen, stamps, step)
         digests = Digests(self._read)
         if frozen:
@@ -108,17 +108,17 @@ class WeightDigests:
         the same. A warning tells if the change may have gone unnoticed in earlier steps.
         """
         slices = self._digests_of(frozen, range(NUM_SLICES)) if frozen else {}
-        unwritten = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}
-        changed = Counter(key[0] for key in slices if key[0] in unwritten and slices[key] != self._slices[key])
-        first = max(self._complete_step + 1, step - NUM_SLICES + 1)
+        same_stamp = {name for name, stamp in stamps.items() if self._stamps.get(name) == stamp}
+        changed = Counter(key[0] for key in slices if key[0] in same_stamp and slices[key] != self._slices[key])
+        earliest_step = max(self._last_full_read_step + 1, step - NUM_SLICES + 1)
         for name, num_slices in changed.items():
-            if num_slices < NUM_SLICES and first < step:
-                worker_log.warning(CHANGED_UNSEEN.format(name=name.partition(".")[2], first=first, last=step))
+            if num_slices < NUM_SLICES and earliest_step < step:
+                worker_log.warning(CHANGED_UNSEEN.format(name=name.partition(".")[2], first=earliest_step, last=step))
         self._changing |= changed.keys()
-        self._are_steady = len(unwritten) == len(frozen)
+        self._are_stamps_steady = len(same_stamp) == len(frozen)
         self._slices = slices
         self._stamps = stamps
-        self._complete_step = step
+        self._last_full_read_step = step
 
 
 def _bytes_of(tensors: Collection[torch.Tensor]) -> int:

@@ -56,20 +56,20 @@ class RoundAssignment(BatchAssignment):
 
         A worker without a batch in a round repeats one that doesn't count, as the others need its shards.
         """
-        size = len(self.all_batches)
+        num_batches = len(self.all_batches)
         # A model-parallel group takes `batches_at_once` consecutive batches; this worker's is at `offset` among them.
         offset = self.turn % self.batches_at_once
-        firsts_of_group = range(self.turn - offset, size + self.num_fillers, self._round_size)
-        reports = self._own_index() % (self._sharers // self.pieces) == 0
+        group_starts = range(self.turn - offset, num_batches + self.num_fillers, self._round_size)
+        is_reporter = self._own_index() % (self._sharers // self.pieces) == 0
         rounds = self.num_rounds
         self.is_recheck = False
         for number in range(self._num_rounds_done, rounds):
-            self._is_idle = number >= len(firsts_of_group)
-            first = max(firsts_of_group, default=0) if self._is_idle else firsts_of_group[number]
-            self.is_padding = first + offset >= size + self.num_fillers
+            self._is_idle = number >= len(group_starts)
+            first = max(group_starts, default=0) if self._is_idle else group_starts[number]
+            self.is_padding = first + offset >= num_batches + self.num_fillers
             self.current = first if self.is_padding else first + offset
-            self.adds_gradients = not self._is_idle and first < size
-            self.counts = self.adds_gradients and reports and not self.is_padding
+            self.adds_gradients = not self._is_idle and first < num_batches
+            self.counts = self.adds_gradients and is_reporter and not self.is_padding
             yield number + 1 == rounds
             self._num_rounds_done += 1
 

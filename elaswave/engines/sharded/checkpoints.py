@@ -93,9 +93,9 @@ def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.Shard
     So a checkpoint needs no other file.
     """
     numbered = enumerate(snapshot.frozen.items(), len(snapshot.leaves))
-    marks = {number: shard.leaf.mark(place) for place, (number, shard) in numbered}
+    placeholders = {number: shard.leaf.mark(place) for place, (number, shard) in numbered}
     leaves = *snapshot.leaves, *(shard.leaf for shard in snapshot.frozen.values())
-    return replace_frozen_marks(snapshot.unsharded, marks.__getitem__), leaves
+    return replace_frozen_marks(snapshot.unsharded, placeholders.__getitem__), leaves
 
 
 def _with_frozen_shards(snapshot: ShardVersion) -> torch.Tensor:
@@ -261,11 +261,11 @@ class ShardSaver(checkpoints.StateSaver):
         point makes all of them resume anew. The function returns that shard, or else reads without other workers.
         """
         table = read_once(readers, partial(read_table, folder))
-        shared: dict[tuple[Grid, int], torch.Tensor] = {}
+        prefetched: dict[tuple[Grid, int], torch.Tensor] = {}
 
         def read_shard(grid: Grid, part: int) -> torch.Tensor:
-            if (grid, part) in shared:
-                return shared.pop((grid, part))
+            if (grid, part) in prefetched:
+                return prefetched.pop((grid, part))
             return read_flat_shard(folder, layout(leaves, grid), part, table, stored_sizes)
 
         wanted = self._script_grid()
@@ -273,7 +273,7 @@ class ShardSaver(checkpoints.StateSaver):
             grid = fit_grid(wanted, readers.size)
             part = grid.part_of(readers.rank)
             replicas = grid.ranks_along("replicas", readers.rank)
-            shared[grid, part] = read_once(readers, partial(read_shard, grid, part), replicas)
+            prefetched[grid, part] = read_once(readers, partial(read_shard, grid, part), replicas)
         return read_shard
 
     def start_saving(self, digest: str) -> None:

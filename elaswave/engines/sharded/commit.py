@@ -90,8 +90,8 @@ class Commit:
         `may_travel`: the script may go on before the copies have arrived, see `ahead`.
         """
         shards = self._shards
-        of_frozen = shards.frozen_weights.start_digests(shards.frozen, self._member.mesh.read)
-        digests = _StepDigests(weights or Digests(), of_frozen)
+        frozen_digests = shards.frozen_weights.start_digests(shards.frozen, self._member.mesh.read)
+        digests = _StepDigests(weights or Digests(), frozen_digests)
         try:
             self._copy(shards.frozen, activity, digests, may_travel=may_travel and not shards.committed().is_interim)
         except _FrozenChanged as changed:  # try again, with the changed parameters in the snapshot
@@ -117,11 +117,11 @@ class Commit:
         is_on_device = state.device != CPU
         pieces = pieces_of(state.tensors)
         own_shard = None if is_on_device else pack_into(snapshots.empty(draft, draft.own_part), pieces)
-        of_shard = draft.start_digest(draft.own_part, pieces if own_shard is None else [own_shard], read)
-        sources = of_shard, *digests, engine.neighbours, self._loop.ranks.sharded
+        shard_digest = draft.start_digest(draft.own_part, pieces if own_shard is None else [own_shard], read)
+        sources = shard_digest, *digests, engine.neighbours, self._loop.ranks.sharded
         finish_reads([pending for source in sources for pending in source.pending_reads()], read)
         engine.confirm_results()
-        draft = self._report_step(activity, draft, of_shard.total, digests)
+        draft = self._report_step(activity, draft, shard_digest.total, digests)
         if own_shard is None:  # only now, as the last vote may have freed this buffer
             snapshots.publish(draft, snapshots.empty(draft, draft.own_part), pieces, may_travel=may_travel)
         else:

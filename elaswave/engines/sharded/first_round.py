@@ -42,20 +42,20 @@ class FirstRound:
         if step.number != self._step:
             self._step = step.number
             self._digests = {}
-        if not self._is_of_use:
+        if not self._can_check_standby:
             return
         key = step.passes, len(loop.workers.ids), *loop.gradients.open().exponents
         if not rechecks.referee.docket.newcomers_in(step.number):  # an unchecked worker's sums are no reference
             self._key = key
         elif rechecks.checker is not None and rechecks.pending:
-            known = {*loop.workers.gather("looks for earlier sums", self._digests.get(key))} - {None}
-            if len(known) == 1:
+            recorded = {*loop.workers.gather("looks for earlier sums", self._digests.get(key))} - {None}
+            if len(recorded) == 1:
                 self._key = key
-                (self._expected,) = known
+                (self._expected,) = recorded
                 rechecks.rely_on_sums()
 
     @property
-    def _is_of_use(self) -> bool:
+    def _can_check_standby(self) -> bool:
         """Whether a standby could repeat this step, and the sums would have all gradients of its first batch."""
         engine = self._engine
         loop = self._loop
@@ -74,9 +74,9 @@ class FirstRound:
         sums = engine.gradients.sharded_sums
         assert sums is not None
         engine.confirm_results()
-        of_parameters = sorted(sums.start_digests(engine.member.mesh.read).results().items())
+        sum_digests = sorted(sums.start_digests(engine.member.mesh.read).results().items())
         # Digests are linear, so errors in two shards or parameters could cancel in a plain sum.
-        own_digest = combine([hash((engine.kept.rank, engine.batch_weight() or 0.0, *sums.touched, *of_parameters))])
+        own_digest = combine([hash((engine.kept.rank, engine.batch_weight() or 0.0, *sums.touched, *sum_digests))])
         reports = self._loop.workers.exchange("has computed its first batch", sums=digest_sums([own_digest]))
         (digest,) = reports.summaries["sums"]
         if self._expected is None:

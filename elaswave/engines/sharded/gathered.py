@@ -84,12 +84,12 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
     all_parts = [part for _, unit in engine.kept.units for part in unit.fsdp_params]
     parts = [part for part in all_parts if id(part.sharded_param) in wanted]
     in_use = [part for part in all_parts if id(part._unsharded_param) in wanted]  # FSDP2 has gathered these itself
-    wholes = engine.unsharded_tensors.gather(lambda: _gather(engine, parts)) if parts else []
+    unsharded = engine.unsharded_tensors.gather(lambda: _gather(engine, parts)) if parts else []
     units = [
         unit for _, unit in engine.kept.units if all(id(part.sharded_param) in wanted for part in unit.fsdp_params)
     ]
     with without_gathers(engine.kept.modules, units):
-        for part, whole in zip(parts, wholes, strict=True):
+        for part, whole in zip(parts, unsharded, strict=True):
             _open[id(part.sharded_param)] = part.sharded_param, whole
             part.sharded_param.__class__ = _Gathered
         try:
@@ -100,7 +100,7 @@ def gathered(engine: "ShardedEngine", parameters: Sequence[Any], *, main_modifie
                 del _open[id(part.sharded_param)]
     if main_modifies:
         in_use = [part for part in in_use if part._unsharded_param.untyped_storage().nbytes()]
-        _adopt_from_main(engine, [*parts, *in_use], [*wholes, *(part._unsharded_param for part in in_use)])
+        _adopt_from_main(engine, [*parts, *in_use], [*unsharded, *(part._unsharded_param for part in in_use)])
 
 
 def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]:
@@ -134,9 +134,9 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
     def broadcast() -> None:
         group = engine.loop.workers.group
         for part, whole in zip(parts, wholes, strict=True):
-            of_main = states.broadcast(group, None if group.rank else whole.data, 0, part.device)
+            main_values = states.broadcast(group, None if group.rank else whole.data, 0, part.device)
             shard = own_rows(part.sharded_param)
-            rows = part_of(of_main, part.sharded_param).to(shard.device)
+            rows = part_of(main_values, part.sharded_param).to(shard.device)
             shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
 
     engine.collectives.check_all_do(f"leaves {NAME}")

@@ -90,8 +90,8 @@ class Grid:
 
     def coordinates(self, rank: int) -> tuple[int, int, int]:
         """Return the numbers of a rank's replica, shard and partner."""
-        unit, partner = divmod(rank, self.partners)
-        return unit // self.shards, unit % self.shards, partner
+        group, partner = divmod(rank, self.partners)
+        return group // self.shards, group % self.shards, partner
 
     def part_of(self, rank: int) -> int:
         """Return the number of the part of the state that a rank holds."""
@@ -127,8 +127,8 @@ class Grid:
     @property
     def carried_axes(self) -> list[str]:
         """The axes along which NCCL connects the workers: those that the engine and usual device meshes need."""
-        of_data = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
-        wanted = *self.all_shard_axes, "replicas", *self.inner_axes, *of_data
+        data_axes = ("batches", "dense") if self.exchanges_tokens else ("replicas shards",)
+        wanted = *self.all_shard_axes, "replicas", *self.inner_axes, *data_axes
         # Axes that give the same groups are listed once, and groups of one worker are left out.
         return [*{self.stride(axes): axes for axes in wanted if self.stride(axes)[0] > 1}.values(), ALL]
 
@@ -137,7 +137,7 @@ class Grid:
 
         `axes` name the ways in which its workers differ, such as "shards"; empty for a group of one.
         """
-        of_batch = self.tensor * self.context
+        workers_per_batch = self.tensor * self.context
         distance, span = {
             "": (self.size, self.size),
             "partners": (1, self.partners),
@@ -147,13 +147,13 @@ class Grid:
             "shards partners": (1, self.num_parts),
             ALL: (1, self.size),
             "tensor": (1, self.tensor),
-            "context": (self.tensor, of_batch),
+            "context": (self.tensor, workers_per_batch),
             "experts": (1, self.experts),
             "dense shards": (self.tensor, self.num_parts),
             "expert shards": (self.experts, self.num_parts),
-            "batch shards": (of_batch, self.num_parts),
+            "batch shards": (workers_per_batch, self.num_parts),
             "dense": (self.tensor, self.size),
-            "batches": (of_batch, self.size),
+            "batches": (workers_per_batch, self.size),
         }[axes]
         return span // distance, distance
 
@@ -180,17 +180,17 @@ def fit_grid(wanted: Grid, workers: int) -> Grid:
 
     If possible, no shard is larger than in `wanted`. No model-parallel group is left over.
     """
-    units = workers // wanted.partners
-    least = units if wanted.replicas == 1 else min(wanted.shards, units)
-    shards = next(count for count in range(least, units + 1) if units % count == 0)
-    return replace(wanted, replicas=units // shards, shards=shards)
+    num_groups = workers // wanted.partners
+    min_shards = num_groups if wanted.replicas == 1 else min(wanted.shards, num_groups)
+    shards = next(count for count in range(min_shards, num_groups + 1) if num_groups % count == 0)
+    return replace(wanted, replicas=num_groups // shards, shards=shards)
 
 
 def have_partners(ranks: Sequence[int], partners: int) -> list[bool]:
     """Return for each rank whether its whole model-parallel group is among `ranks`."""
-    units = [rank // partners for rank in ranks]
-    sizes = Counter(units)
-    return [sizes[unit] == partners for unit in units]
+    groups = [rank // partners for rank in ranks]
+    sizes = Counter(groups)
+    return [sizes[group] == partners for group in groups]
 
 
 def lacking_ranks(ranks: Sequence[int], partners: int) -> list[list[int]]:

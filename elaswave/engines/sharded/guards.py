@@ -182,12 +182,12 @@ def check_same_block(member: Member, group: Group, activity: str) -> None:
     If any workers differ, two neighbours do, and no collective completes without them. So this takes one message,
     whatever the size of the job.
     """
-    of_neighbour = group.pass_along(activity.encode()).decode(errors="replace")
-    if of_neighbour != activity:
+    its_activity = group.pass_along(activity.encode()).decode(errors="replace")
+    if its_activity != activity:
         view = member.view
         neighbour = view and view.rank_of(group.members[group.rank - 1])
         raise LaunchError(
-            f"rank {member.rank} {activity}, but rank {neighbour} {of_neighbour[:ACTIVITY_MAX]}: with a sharded "
+            f"rank {member.rank} {activity}, but rank {neighbour} {its_activity[:ACTIVITY_MAX]}: with a sharded "
             "model all workers must call the same blocks in the same order. Shard blocks that only some batches use "
             "together with the module around them, or train without sharding"
         )

@@ -117,7 +117,7 @@ class ShardedKept(Kept):
             return [] if replica else [*tensors]
         sharded = filter(is_sharded, tensors)
         degrees = self.grid.degrees
-        return [tensor for tensor in sharded if not partner or _speaks_for(leaf_of(tensor, degrees), partner)]
+        return [tensor for tensor in sharded if not partner or _is_first_holder(leaf_of(tensor, degrees), partner)]
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """Start to digest the weights; the result's `total` is this worker's part of the digest of all weights."""
@@ -135,7 +135,7 @@ class ShardedKept(Kept):
         return digests
 
 
-def _speaks_for(leaf: states.ShardedLeaf, partner: int) -> bool:
+def _is_first_holder(leaf: states.ShardedLeaf, partner: int) -> bool:
     """Return whether this partner of a model-parallel group counts its part of a tensor, as none before has it."""
     return leaf.is_divided or partner % leaf.partners == 0
 
@@ -154,7 +154,7 @@ def _pieces_of_weights(names: tuple[str, ...], shardings: tuple[Any, ...], grid:
             pieces += [whole_piece(name, (shape, dtype), as_float32=True)] if rank == 0 else []
             continue
         leaf = leaf_for(sharding, grid.degrees)
-        if not replica and _speaks_for(leaf, partner):
+        if not replica and _is_first_holder(leaf, partner):
             length, *others = leaf.partner_shape
             rows = rows_in(leaf, grid, rank)
             width = math.prod(others)

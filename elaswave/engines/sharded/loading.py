@@ -48,7 +48,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], shards: LocalShards)
         return dtensor_for(shards.copy_on(device, number), leaf, kinds)
 
     weights = dict[int, torch.Tensor]()
-    for weight, (number, leaf) in _marked_weights(kept, unsharded):
+    for weight, (number, leaf) in _weights_with_placeholders(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
             weights[number] = with_rows(copy_in_pieces(own_rows(weight), shards[number]), weight)
     return states.replace_marks(
@@ -71,7 +71,7 @@ def preserving_states(kept: ShardedKept) -> Iterator[None]:
             kept.load_one(kept_object, states.replace_marks(state, lambda number, _: before.tensors[number]))
 
 
-def _marked_weights(
+def _weights_with_placeholders(
     kept: ShardedKept, unsharded: Mapping[str, Any]
 ) -> Iterator[tuple[torch.Tensor, tuple[int, ShardedLeaf]]]:
     """Yield each sharded tensor of the kept modules, with the number and description of its placeholder in a state."""

@@ -66,8 +66,8 @@ def device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:
     At that peak, the largest block's gradients are converted and reduced while the sums of earlier batches exist.
     """
     width = sum_width(numerics)
-    of_block = (BLOCK_WIDTH + width) * model.block_elements
-    return resident_bytes(model, shards) + width * model.trained_elements / shards + of_block
+    block_bytes = (BLOCK_WIDTH + width) * model.block_elements
+    return resident_bytes(model, shards) + width * model.trained_elements / shards + block_bytes
 
 
 def least_device_bytes(model: ModelSize, shards: int, numerics: Numerics) -> float:

@@ -43,11 +43,11 @@ def check_hosts(engine: "ShardedEngine") -> None:
         Host(
             node=peers[worker_id].node_id,
             machine=peers[worker_id].host_id[:MACHINE_DIGITS],
-            machine_bytes=of_machine,
-            container_bytes=of_container,
+            machine_bytes=machine_limit,
+            container_bytes=container_limit,
             is_pinned=is_pinned,
         )
-        for worker_id, (of_machine, of_container) in zip(
+        for worker_id, (machine_limit, container_limit) in zip(
             workers.ids, gather_json(workers.group, own_limits), strict=True
         )
     ]

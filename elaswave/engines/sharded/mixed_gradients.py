@@ -140,7 +140,7 @@ class MixedGradients:
             end_passes(engine.kept.units)
 
     @property
-    def _is_provable(self) -> bool:
+    def _are_batches_reproducible(self) -> bool:
         """Whether batches are bitwise reproducible, which the check for losses that inject gradients needs."""
         return self._loop.are_kernels_exact and not self._loop.gradients.is_noisy
 
@@ -154,14 +154,14 @@ class MixedGradients:
         engine = self._engine
         step = self._loop.present_step
         if self._weights is None and step is not None:
-            own = None if engine.rounds.is_padding else step._weight
+            own_weight = None if engine.rounds.is_padding else step._weight
             engine.collectives.launch_posted()
-            if of_group := engine.collectives.communicate(
-                lambda: gather_json(engine.collectives.group_along("partners"), own)
+            if group_weights := engine.collectives.communicate(
+                lambda: gather_json(engine.collectives.group_along("partners"), own_weight)
             ):
-                mean = statistics.mean(weight for weight in of_group if weight is not None)
+                mean = statistics.mean(weight for weight in group_weights if weight is not None)
                 scale = 2.0 if self._loop.gradients.is_first_of_two and may_double else 1.0
-                if len({*of_group}) > 1 and not self._is_provable:
+                if len({*group_weights}) > 1 and not self._are_batches_reproducible:
                     self._loop.hints.tell("injected", UNCHECKED)
-                self._weights = Weights(step._weight, mean / scale, scale * own / mean if own else 0.0)
+                self._weights = Weights(step._weight, mean / scale, scale * own_weight / mean if own_weight else 0.0)
         return self._weights.factor if self._weights else 1.0

@@ -46,7 +46,7 @@ class ShardedModels:
         kept.units = units_of(kept.modules)
         engine.collectives.for_shapes(kept.module_states.probe)(kept.modules)
         self._check_optimizers()
-        self._learn_grid()
+        self._record_grid()
         module_names = block_names(kept.modules)
         new_units = [pair for pair in kept.units if id(pair[1]) not in known_units and not isinstance(pair[1], Bucket)]
         for module, unit in new_units:
@@ -64,7 +64,7 @@ class ShardedModels:
                 why = "trains no parameter of a kept model: make it after the calls of fully_shard"
                 raise ConfigError("job.keep", type(optimizer).__name__, why)
 
-    def _learn_grid(self) -> None:
+    def _record_grid(self) -> None:
         """Learn the script's device meshes and its grid of workers; raise NotElastic if a sharded model is not kept."""
         engine = self._engine
         kept = engine.kept

@@ -114,11 +114,11 @@ class RowwiseSteps:
         plain = list[nn.Parameter]()
         for group in optimizer.param_groups:
             are_sharded = [*map(isinstance, group["params"], repeat(DTensor))]
-            of_group = [*compress(group["params"], are_sharded)]
-            stand_ins = plain_parameters(of_group)
+            group_sharded = [*compress(group["params"], are_sharded)]
+            stand_ins = plain_parameters(group_sharded)
             # The stand-ins take the places of the sharded parameters; all others stay.
             group["params"][:] = map_either(are_sharded, group["params"], lambda _, new=stand_ins: new, list)
-            sharded += of_group
+            sharded += group_sharded
             plain += stand_ins
         state_by_id = dict(zip(map(id, optimizer.state), optimizer.state.values(), strict=True))
         states = [*map(state_by_id.get, map(id, sharded))]

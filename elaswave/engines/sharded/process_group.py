@@ -170,7 +170,7 @@ class JobGroup(ElasticProcessGroup):
         posted = engine.collectives.posted.get(self._axes)
         if posted is None or posted.work is not None:
             posted = engine.collectives.posted[self._axes] = PostedMessages(
-                lambda *messages: self._survive(_shift, messages)
+                lambda *messages: self._run_despite_failure(_shift, messages)
             )
         for tensor in tensors:
             posted.add(rank, tensor, is_sent=name == "send")
@@ -183,15 +183,15 @@ class JobGroup(ElasticProcessGroup):
         """
         engine = self._engine
         if not (engine.is_live and engine.rounds.all_batches):
-            return self._survive(operation, arguments)
+            return self._run_despite_failure(operation, arguments)
         engine.collectives.launch_posted()
         tensor = _first_tensor(arguments)
         if tensor is None or tensor.is_cpu or not getattr(arguments[-1], "asyncOp", False):
-            return self._survive(operation, arguments)
-        return run_beside(tensor.device, partial(self._survive, operation, arguments), arguments)
+            return self._run_despite_failure(operation, arguments)
+        return run_beside(tensor.device, partial(self._run_despite_failure, operation, arguments), arguments)
 
     @torch.no_grad()
-    def _survive(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
+    def _run_despite_failure(self, operation: Callable[..., dist.Work], arguments: tuple[Any, ...]) -> dist.Work:
         """Run an operation; if a worker fails in it, note that, and run the operation again with `Alone`.
 
         While the script writes a distributed checkpoint, PeerLost is raised instead.

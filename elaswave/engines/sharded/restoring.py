@@ -113,22 +113,22 @@ class Restorer:
         # A row of "has" describes a snapshot that the worker holds, and begins with its step and layout number (cut).
         offered = [next((row for row in report["has"] if tuple(row[:2]) == key), None) for report in reports]
         snapshot = self._snapshots.held().get(key)
-        of_frozen: Mapping[int, int | None] = {
+        frozen_digests: Mapping[int, int | None] = {
             number: shard.whole_digest for number, shard in self._shards.frozen.items()
         }
         if snapshot is not None and snapshot.cut < 0:  # the script's initial state
-            of_frozen = dict.fromkeys(_in_files_of_all(reports))
+            frozen_digests = dict.fromkeys(_in_files_of_all(reports))
             if self.equal_to_files:
-                snapshot = self._initial_snapshot(of_frozen)
+                snapshot = self._initial_snapshot(frozen_digests)
         common: Any = None
         if snapshot is not None:
-            common = snapshot.unsharded, of_frozen, snapshot.weights_digest, snapshot.whole_digest
+            common = snapshot.unsharded, frozen_digests, snapshot.weights_digest, snapshot.whole_digest
         if not all(offered) or decision.version == 0:  # all begin with the values of the first worker
             common = states.broadcast(group, common, [*map(bool, offered)].index(True))
-        unsharded, of_frozen, weights_digest, digest = common
+        unsharded, frozen_digests, weights_digest, digest = common
 
         leaves = snapshot.leaves if snapshot and unsharded is snapshot.unsharded else marked_leaves(unsharded)
-        frozen = self._shards.frozen_weights.verify(group, self._engine.grid, of_frozen)
+        frozen = self._shards.frozen_weights.verify(group, self._engine.grid, frozen_digests)
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         draft = self._shards.draft(unsharded, leaves, frozen, max(0, newest_cut + 1))
         draft = replace(draft, step=decision.version, weights_digest=weights_digest)

@@ -77,8 +77,8 @@ class ScriptTensors:
         lasting = [path for path in tensors if path in before]
         replaced = {path for path in lasting if before[path].tensor() is not tensors[path]}
         written = [path for path in lasting if path not in replaced and before[path].version != tensors[path]._version]
-        of_shards = [path for path in lasting if tensors[path].shape in self._shard_shapes]
-        averages = [path for path in of_shards if path in written or path in replaced]
+        shard_shaped = [path for path in lasting if tensors[path].shape in self._shard_shapes]
+        averages = [path for path in shard_shaped if path in written or path in replaced]
         if (
             averages
             and self._engine.grid.shards > 1
@@ -86,9 +86,9 @@ class ScriptTensors:
             and this_worker.may_fall_back
         ):
             raise NotElastic("a tensor", format_paths(averages[:1]), *OF_SHARD)
-        if of_shards:
+        if shard_shaped:
             loop.hints.tell_any_script(
-                "shards", f"{format_paths((averages or of_shards)[:1])} {with_remedy(*OF_SHARD)}"
+                "shards", f"{format_paths((averages or shard_shaped)[:1])} {with_remedy(*OF_SHARD)}"
             )
         if sum(tensors[path].nbytes for path in written) > COPIED_MAX:
             loop.hints.tell_any_script("too large", TOO_LARGE.format(names=format_paths(written[:NAMES_MAX])))

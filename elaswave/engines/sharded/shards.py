@@ -291,8 +291,10 @@ def whole_digest_of(digests: Sequence[int], grid: Grid) -> int | None:
 
     Return None if replicas differ, as their last digits may with fast numerics.
     """
-    of_replicas = {combine(digests[first : first + grid.num_parts]) for first in range(0, len(digests), grid.num_parts)}
-    return of_replicas.pop() if len(of_replicas) == 1 else None
+    replica_digests = {
+        combine(digests[first : first + grid.num_parts]) for first in range(0, len(digests), grid.num_parts)
+    }
+    return replica_digests.pop() if len(replica_digests) == 1 else None
 
 
 def newest(worker_ids: Sequence[str], reports: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
@@ -324,12 +326,12 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
     shard_numbers = (
         [grid.coordinates(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
     )
-    units = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
-    num_within = max(0, copies + 1 - len(units))
+    holder_groups = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
+    num_within = max(0, copies + 1 - len(holder_groups))
     chosen = list[tuple[int, ...]]()
-    for first, others in zip(range(0, grid.size, grid.partners), units, strict=True):
+    for first, others in zip(range(0, grid.size, grid.partners), holder_groups, strict=True):
         for place, places in enumerate(ring.holders(domains[first : first + grid.partners], num_within)):
-            chosen.append((*(unit * grid.partners + place for unit in others), *(first + other for other in places)))
+            chosen.append((*(group * grid.partners + place for group in others), *(first + other for other in places)))
     return chosen
 
 

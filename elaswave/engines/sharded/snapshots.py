@@ -195,20 +195,20 @@ class Snapshots:
         self._arriving = None if copies or pieces is not None else snapshot
         # Tell all whose shards must be sent here, as distances in rank: equal reports travel only once.
         own_distances = sorted((owner - group.rank) % group.size for owner in copies)
-        distances, wishes = zip(*gather_json(group, [own_distances, may_travel]), strict=True)
+        distances, consents = zip(*gather_json(group, [own_distances, may_travel]), strict=True)
         holders = sorted(holder for holder in holders if (group.rank - holder) % group.size in distances[holder])
         if self.committed is not None and self.committed.step < draft.step:
             self.memory.free_unused()  # both versions are in use now; more served only a checkpoint or a recovery
         if pieces is not None:
             receivers = holders if any(distances) else None
-            self.transit = Transit(self._engine, snapshot, pieces, receivers, copies, is_checked=all(wishes))
+            self.transit = Transit(self._engine, snapshot, pieces, receivers, copies, is_checked=all(consents))
         elif any(distances):
             group.shift([(holder, own_shard) for holder in holders], [*copies.items()])
             self._arriving = snapshot
             group.barrier()
         if self.transit is None:
             self._commit(snapshot)
-        elif not all(wishes):
+        elif not all(consents):
             self.await_arrival()
             group.barrier()
             self.end_transit(counts=True)

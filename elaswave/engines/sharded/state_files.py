@@ -97,9 +97,9 @@ def _copy_part(
     parameters = dict(model.named_parameters(remove_duplicate=False))
     frozen = {name: digests[parameter] for name, parameter in parameters.items() if parameter in digests}
     weights = _state_without(model, digests)
-    of_others = {name: _state_without(other, digests) for name, other in others.items()}
+    other_states = {name: _state_without(other, digests) for name, other in others.items()}
     kept = [weights, *(optimizer.state_dict() for optimizer in optimizers)]
-    state = split_state({"kept": kept, "frozen": frozen, "others": of_others}, engine.grid.degrees)
+    state = split_state({"kept": kept, "frozen": frozen, "others": other_states}, engine.grid.degrees)
     # A manifest's names begin with the index of the kept object, and the model is the first.
     shapes = {f"0.{name}": tuple(parameter.shape) for name, parameter in parameters.items() if name in weights}
     manifest = member.checkpoints.manifest(member, step, 0, shapes)

@@ -71,7 +71,7 @@ class Addend(NamedTuple):
     weight: float | None
 
 
-def _room_for_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
+def _allocate_sums(gradients: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
     """Allocate a tensor for sums in the shape of `gradients`.
 
     It is zeroed if the columns leave gaps, which are never written and must not be arbitrary.
@@ -369,7 +369,7 @@ class ShardedSums(Scaled):
         """
         received, weights = _exchange_rows(workers, rows, weight)
         has_totals = self._grid().replicas == 1
-        own_sums = _room_for_sums(received[0], columns, dtype_of_sums(self._numerics, rows.device))
+        own_sums = _allocate_sums(received[0], columns, dtype_of_sums(self._numerics, rows.device))
         if numbers := [number for number, _, _ in columns]:
             stacks = [received[:, start:stop] for _, start, stop in columns]
             targets = [own_sums[start:stop] for _, start, stop in columns]
@@ -421,7 +421,7 @@ class ShardedSums(Scaled):
         """
         if not self._is_exact:
             return rows
-        fixed = _room_for_sums(rows, columns, dtype)
+        fixed = _allocate_sums(rows, columns, dtype)
         gradients = [rows[:, start:stop] for _, start, stop in columns]
         targets = [fixed[:, start:stop] for _, start, stop in columns]
         numbers = [number for number, _, _ in columns]
@@ -547,7 +547,7 @@ class MixedSums:
     """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
 
     def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
-        self._both = (whole, sharded)
+        self._plain_and_sharded = (whole, sharded)
         self.is_reduced = not whole.parameters  # backward reduces the sharded gradients itself
         self._bound = len(whole.parameters)  # the index of the first sharded parameter
         self.sharded_sums = sharded
@@ -561,20 +561,20 @@ class MixedSums:
 
     def _joined(self, name: str) -> list[Any]:
         """Return the per-parameter list `name` of the unsharded sums, followed by that of the sharded ones."""
-        return [value for sums in self._both for value in getattr(sums, name)]
+        return [value for sums in self._plain_and_sharded for value in getattr(sums, name)]
 
     def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
         """Pair the unsharded and the sharded sums, each with its part of `values`, which has one per parameter."""
-        return zip(self._both, (values[: self._bound], values[self._bound :]), strict=True)
+        return zip(self._plain_and_sharded, (values[: self._bound], values[self._bound :]), strict=True)
 
     def begin(self, batches: int = 1) -> None:
         self._retained = []
-        for sums in self._both:
+        for sums in self._plain_and_sharded:
             sums.begin(batches)
 
     def accumulate(self, weight: float, *, is_last: bool = False, may_overwrite: bool = True) -> None:
         """End a batch in both sums, as `Sums.accumulate` does; if gradients are retained, keep the unsharded ones."""
-        whole, sharded = self._both
+        whole, sharded = self._plain_and_sharded
         if sharded.retains:
             self._retained.append(([parameter.grad for parameter in whole.parameters], weight, is_last))
         whole.accumulate(weight, is_last=is_last, may_overwrite=not sharded.retains)
@@ -582,7 +582,7 @@ class MixedSums:
 
     def sum_again(self, batches: int) -> None:
         """Sum the retained gradients of all batches again with the present scales; see `ShardedSums.retains`."""
-        whole, sharded = self._both
+        whole, sharded = self._plain_and_sharded
         whole.begin(batches)
         for gradients, weight, is_last in self._retained:
             whole.prepare_batch()
@@ -593,11 +593,11 @@ class MixedSums:
 
     def prepare_batch(self) -> None:
         """Prepare the sums of the unsharded parameters for a batch; the sharded ones need nothing."""
-        self._both[0].prepare_batch()
+        self._plain_and_sharded[0].prepare_batch()
 
     def pending_reads(self) -> list[PendingRead]:
         """Return the reads from the device that the unsharded and the sharded sums still need."""
-        return [*self._both[0].pending_reads(), *self.sharded_sums.pending_reads()]
+        return [*self._plain_and_sharded[0].pending_reads(), *self.sharded_sums.pending_reads()]
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:
         return any(sums.needs_rescaling(magnitudes) for sums, magnitudes in self._parts(largest))
@@ -607,7 +607,7 @@ class MixedSums:
             sums.rescale(magnitudes)
 
     def reduce(self, workers: CollectiveGroup, weight: float) -> None:
-        for sums in self._both:
+        for sums in self._plain_and_sharded:
             if sums.parameters:
                 sums.reduce(workers, weight)
 
@@ -616,7 +616,7 @@ class MixedSums:
 
         Return None if neither was audited.
         """
-        results = [sums.reduce_audited(workers, weight) for sums in self._both if sums.parameters]
+        results = [sums.reduce_audited(workers, weight) for sums in self._plain_and_sharded if sums.parameters]
         audits = [digests for digests in results if digests is not None]
         if not audits:
             return None
@@ -662,9 +662,9 @@ class Reduce(ReduceScatter):
 
         On a CPU, the input of a batch whose results are discarded is a buffer that FSDP2 doesn't fill.
         """
-        of_output = dtype_if_reduced(self._unit, size[0])
-        buffer = self._buffers.empty(int(size[0]), of_output or dtype, device)
-        is_input = of_output is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
+        output_dtype = dtype_if_reduced(self._unit, size[0])
+        buffer = self._buffers.empty(int(size[0]), output_dtype or dtype, device)
+        is_input = output_dtype is None and self._unit.mesh_info.shard_mesh_size > 1  # a single shard's becomes `.grad`
         return buffer.as_subclass(_Unread) if is_input and device == CPU and self._is_worthless() else buffer
 
     def __call__(

@@ -43,7 +43,7 @@ class Swap:
         self._agreements = 0  # the workers' count of votes when the step began
         self._place_of_pass = list[tuple[CodeType, int]]()  # where the script has asked for the step's first batch
         self._step: Step | None = None  # during a recovery, the step that a standby could join
-        self._tried_in = 0  # the last step in which the workers have waited for a standby
+        self._last_waited_step = 0  # the last step in which the workers have waited for a standby
         self._was_too_slow = False  # a standby has missed its deadline, so none is waited for again
 
     # -- in every step -----------------------------------------------------------------------------------------
@@ -105,10 +105,10 @@ class Swap:
         On an accelerator they don't, as they have no model yet. Model-parallel groups wait between two steps; see
         `vacancy`.
         """
-        rows = self._engine.shards
-        if self._member.device != CPU or self._engine.grid.partners > 1 or not rows.have_copies:
+        shards = self._engine.shards
+        if self._member.device != CPU or self._engine.grid.partners > 1 or not shards.have_copies:
             return False
-        return rows.committed().layout.size(0) >= SHARD_BYTES_MIN
+        return shards.committed().layout.size(0) >= SHARD_BYTES_MIN
 
     @property
     def _is_worthwhile(self) -> bool:
@@ -117,7 +117,7 @@ class Swap:
         It is tried only once in a step, as the next standby may fail, too.
         """
         member = self._member
-        if self._step is None or self._step.number == self._tried_in or self._was_too_slow:
+        if self._step is None or self._step.number == self._last_waited_step or self._was_too_slow:
             return False
         if not (member.has_committed_step and self.suits_job):
             return False
@@ -150,7 +150,7 @@ class Swap:
             return
         step = self._step
         assert step is not None
-        self._tried_in = step.number
+        self._last_waited_step = step.number
         loop.move_to(step.number - 1, next_batch=(step.epoch, step.batches.start))
         self._was_too_slow = not loop.admission.admit_within(PATIENCE * member.timings.step_s + REPLAY_S)
 
@@ -174,11 +174,11 @@ class Swap:
 
         `reports` has each member's `report`. A new worker joins the step only if all survivors allow that ("leads").
         """
-        of_older = [report for report in reports if not report["new"]]
-        if not of_older:
+        survivors = [report for report in reports if not report["new"]]
+        if not survivors:
             advice = self._member.checkpoints.advice()
             raise Unrecoverable(f"every worker that held the script's values is gone. {advice}")
         are_all_within = all(report["within"] for report in reports)
-        has_new = len(of_older) < len(reports)
-        self.is_under_way = are_all_within and has_new and all(report["leads"] for report in of_older)
+        has_new = len(survivors) < len(reports)
+        self.is_under_way = are_all_within and has_new and all(report["leads"] for report in survivors)
         return self.is_under_way if has_new else are_all_within

@@ -286,13 +286,13 @@ def replace_gathers(gathers: Gathers) -> None:
         return gathers.gather(partial(_unsharded_state, state, info), only_first_gets=info.cpu_offload)
 
     def save(*arguments: Any, **options: Any) -> Any:
-        _among_workers(options)
+        _drop_foreign_group(options)
         # There is no result if nothing was written, as after a failure, but torch's callers expect one.
         return gathers.write_checkpoint(partial(_save, *arguments, **options)) or Metadata({})
 
     def load(*arguments: Any, **options: Any) -> None:
         options["no_dist"] = options.get("no_dist", False) or not gathers.has_others
-        _among_workers(options)
+        _drop_foreign_group(options)
         _load(*arguments, **options)
 
     cast(Any, DTensor).full_tensor = full_tensor
@@ -302,7 +302,7 @@ def replace_gathers(gathers: Gathers) -> None:
     _inner(state_dict_saver.async_save).cell_contents = _save_at_once
 
 
-def _among_workers(options: dict[str, Any]) -> None:
+def _drop_foreign_group(options: dict[str, Any]) -> None:
     """Remove a `process_group` option that is not one of the job's groups, so that the default group is used."""
     if not isinstance(options.get("process_group"), ElasticProcessGroup):
         options.pop("process_group", None)

@@ -103,11 +103,11 @@ class Transit:
         self._num_queued = 0
         self._word, ranges = words_of(snapshot.leaves, snapshot.grid, snapshot.own_part)
         self._chunks = chunks_of(ranges, self._chunk_bytes // self._word.itemsize)
-        self._stages = [self._new_stage() for _ in range(NUM_STAGES)]
-        self._receiving_stages = {owner: self._new_stage() for owner in copies}
+        self._stages = [self._new_staging_buffer() for _ in range(NUM_STAGES)]
+        self._receiving_stages = {owner: self._new_staging_buffer() for owner in copies}
         self._emptied: list[list[torch.Event]] = [[] for _ in self._stages]  # per staging buffer: when it is free again
 
-    def _new_stage(self) -> torch.Tensor:
+    def _new_staging_buffer(self) -> torch.Tensor:
         """Allocate a staging buffer for one chunk on the device."""
         return scratch(self._stage_bytes, torch.uint8, self._device)
 
@@ -182,8 +182,8 @@ class Transit:
             self.queue(self.num_chunks)
         finally:
             self.join()
-        of_digests = self._digests.pending_reads() if self._digests is not None else []
-        return of_digests or [(self._stages[0].new_zeros(1), lambda _: None)]  # any read waits for the stream
+        digest_reads = self._digests.pending_reads() if self._digests is not None else []
+        return digest_reads or [(self._stages[0].new_zeros(1), lambda _: None)]  # any read waits for the stream
 
     @property
     def is_intact(self) -> bool:

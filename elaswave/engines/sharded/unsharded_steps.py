@@ -85,13 +85,13 @@ class UnshardedSteps:
 
         Raises NotElastic if it can't step each parameter by itself either.
         """
-        exactly = self._engine.member.config.training.numerics is not Numerics.FAST
+        needs_same_bits = self._engine.member.config.training.numerics is not Numerics.FAST
         if optimizer in self or not _sharded_parameters(optimizer):
             return
         shard_state(optimizer)
         if (quantizer := quantizer_of(optimizer)) is not None:
             self._quantizers[optimizer] = quantizer
-        elif steps_by_row(optimizer, exactly=exactly):
+        elif steps_by_row(optimizer, exactly=needs_same_bits):
             return
         elif why_not := why_not_whole(optimizer):
             reason = f"can't step each parameter of a sharded model by itself: {why_not}"
@@ -137,8 +137,8 @@ class WholeStep:
             if parameter.requires_grad or parameter.grad is not None
         ]
         # The rank that steps each parameter.
-        self._steppers = assign([parameter.numel() for parameter in self._parameters], self._grid.size)
-        self._wholes = dict[int, nn.Parameter]()  # unsharded copies stepped here, by index in `_parameters`
+        self._stepping_ranks = assign([parameter.numel() for parameter in self._parameters], self._grid.size)
+        self._unsharded_copies = dict[int, nn.Parameter]()  # unsharded copies stepped here, by index in `_parameters`
         self._after_step = ExitStack()
 
     def begin(self) -> None:
@@ -148,10 +148,10 @@ class WholeStep:
         self._engine.collectives.communicate(partial(self._gather, min(VOTES if is_checked else 1, self._grid.size)))
         if is_checked and self._engine.is_live:
             by_stepper = defaultdict[int, dict[int, nn.Parameter]](dict)
-            for number, whole in self._wholes.items():
-                by_stepper[self._steppers[number]][number] = whole
+            for number, whole in self._unsharded_copies.items():
+                by_stepper[self._stepping_ranks[number]][number] = whole
             self._after_step.callback(self._engine.neighbours.verify(optimizer, by_stepper))
-        whole_of = {self._parameters[number]: whole for number, whole in self._wholes.items()}
+        whole_of = {self._parameters[number]: whole for number, whole in self._unsharded_copies.items()}
         if self._quantizer is not None:
             self._after_step.enter_context(self._quantizer.stepping(whole_of))
         for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
@@ -168,7 +168,7 @@ class WholeStep:
         self._after_step.close()
         for group, parameters in zip(optimizer.param_groups, self._groups, strict=True):
             group["params"] = parameters
-        new_states = {number: optimizer.state.pop(whole, {}) for number, whole in self._wholes.items()}
+        new_states = {number: optimizer.state.pop(whole, {}) for number, whole in self._unsharded_copies.items()}
         self._engine.collectives.communicate(partial(self._scatter, new_states))
         if not self._engine.is_live:
             self._make_missing_states()
@@ -177,14 +177,14 @@ class WholeStep:
         """Gather each parameter on the worker that steps it, and on the `votes - 1` next ones that recheck it."""
         transfer = Transfer(self._grid, self._rank)
         gathered = dict[int, tuple[nn.Parameter, dict[str, Any]]]()
-        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
+        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._stepping_ranks, strict=True)):
             ranks = [(stepper + vote) % self._grid.size for vote in range(votes)]
             whole, state = self._as_unsharded(parameter, partial(transfer.gather, ranks=ranks))
             if self._rank in ranks:
                 gathered[number] = whole, state
         transfer.run(self._engine)
         for number, (whole, state) in gathered.items():
-            self._wholes[number] = whole
+            self._unsharded_copies[number] = whole
             self._optimizer.state[whole] = state
 
     def _as_unsharded(
@@ -205,12 +205,12 @@ class WholeStep:
         own_outlines = [
             self._outline(state, self._parameters[number])
             for number, state in new_states.items()
-            if self._steppers[number] == self._rank
+            if self._stepping_ranks[number] == self._rank
         ]
         outlines = [*map(iter, states.all_gather(engine.loop.workers.group, own_outlines, engine.member.device))]
         transfer = Transfer(self._grid, self._rank)
-        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._steppers, strict=True)):
-            transfer.scatter(self._wholes.get(number), parameter, stepper)
+        for number, (parameter, stepper) in enumerate(zip(self._parameters, self._stepping_ranks, strict=True)):
+            transfer.scatter(self._unsharded_copies.get(number), parameter, stepper)
             for name, sharded in self._adopt_outline(parameter, next(outlines[stepper])):
                 transfer.scatter(new_states.get(number, {}).get(name), sharded, stepper)
         transfer.run(engine)
@@ -259,7 +259,7 @@ class WholeStep:
                 entries = self._optimizer.state.get(parameter, {}).values()
                 if not is_sharded(parameter) or parameter.grad is None or any(map(torch.is_tensor, entries)):
                     continue
-                whole, state = self._as_unsharded(parameter, _among_zeros)
+                whole, state = self._as_unsharded(parameter, _zero_padded_to_full)
                 if self._quantizer is None:
                     state = step_apart(self._optimizer, group, whole, state)
                 else:
@@ -337,7 +337,7 @@ def _sharded_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"] if is_sharded(parameter)]
 
 
-def _among_zeros(sharded: Any) -> torch.Tensor:
+def _zero_padded_to_full(sharded: Any) -> torch.Tensor:
     """Return an unsharded tensor that has this worker's shard in its place, and zeros elsewhere."""
     whole = own_rows(sharded).new_zeros(sharded.shape)
     part_of(whole, sharded).copy_(own_rows(sharded))

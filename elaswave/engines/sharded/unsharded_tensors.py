@@ -81,16 +81,16 @@ class UnshardedTensors:
     def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]:
         """Return the norm of each group of tensors, of which some are sharded."""
         if order == math.inf:
-            largest = self._of_all_rows("computes a norm", groups, partial(_each, _largest), _maximum)
+            largest = self._reduce_all_rows("computes a norm", groups, partial(_each, _largest), _maximum)
             return [float(np.max(values, initial=0.0)) for values in largest]
-        powers = self._of_all_rows("computes a norm", groups, partial(_power_sums, order=order), _exact_terms)
+        powers = self._reduce_all_rows("computes a norm", groups, partial(_power_sums, order=order), _exact_terms)
         return [math.sqrt(total) if order == 2 else total ** (1 / order) for total in map(_total, powers)]
 
     def sum(self, tensor: torch.Tensor) -> float:
-        (terms,) = self._of_all_rows("computes a sum", [[tensor]], partial(_each, _row_sums), _exact_terms)
+        (terms,) = self._reduce_all_rows("computes a sum", [[tensor]], partial(_each, _row_sums), _exact_terms)
         return _total(terms)
 
-    def _of_all_rows(
+    def _reduce_all_rows(
         self,
         what: str,
         groups: Sequence[Sequence[torch.Tensor]],
@@ -131,7 +131,7 @@ class UnshardedTensors:
             reason = f"{what} of the batches of all workers, which depends on their number"
             raise NotElastic("dp_mesh_dims", "the model", reason, "compute it of to_local()")
         engine.collectives.check_not_ended("the norm or sum of a sharded tensor")
-        return own_numbers() if engine.member.has_finished else self._surviving(work)
+        return own_numbers() if engine.member.has_finished else self._run_with_retries(work)
 
     def _local_values(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the non-empty local values that this worker contributes to a norm or sum of these tensors."""
@@ -150,9 +150,9 @@ class UnshardedTensors:
             self._engine.collectives.check_all_do("gathers whole tensors")
             return {*workers.ids[:1]} if only_first_gets else set(), work()
 
-        receivers, result = self._surviving(attempt)
+        receivers, result = self._run_with_retries(attempt)
         while not receivers <= {*workers.ids}:  # the only worker that got the tensors has failed since
-            receivers, result = self._surviving(attempt)
+            receivers, result = self._run_with_retries(attempt)
         self.receivers |= receivers
         return result
 
@@ -178,9 +178,9 @@ class UnshardedTensors:
                 self.writes = False
 
         engine.collectives.check_not_ended("dcp.save")
-        return write() if engine.member.has_finished else self._surviving(attempt)
+        return write() if engine.member.has_finished else self._run_with_retries(attempt)
 
-    def _surviving(self, work: Callable[[], Result]) -> Result:
+    def _run_with_retries(self, work: Callable[[], Result]) -> Result:
         """Run `work` together with the others; outside of steps, repeat it until no member fails in it."""
         engine = self._engine
         # Just run it if an outer call or a loop over batches handles failures, or if no other worker answers.

@@ -39,8 +39,8 @@ def sample_ids(
     first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
     ids = []
     for position in range(first, first + micro_batch_size):
-        round_of_data, index = divmod(position, num_samples)
-        ids.append(permute(index, num_samples, mix(mix(seed) ^ round_of_data)))
+        epoch, index = divmod(position, num_samples)
+        ids.append(permute(index, num_samples, mix(mix(seed) ^ epoch)))
     return tuple(ids)
 
 

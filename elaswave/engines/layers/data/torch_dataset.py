@@ -133,7 +133,7 @@ class MapDataset(CollatedDataset):
 
     def __init__(self, dataset: Any, collate: Collate | None) -> None:
         super().__init__(dataset, collate)
-        self._loading = SeededLoading(never=_draws_nothing(dataset))
+        self._loading = SeededLoading(never=_uses_no_rng(dataset))
         if not len(dataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
         self.check_sample(self.sample(0))
@@ -183,7 +183,7 @@ class StreamDataset(CollatedDataset):
         self._next_index = 0
         self._identity = ""
         # A stream may be readable only once, so all generators are seeded before it first uses one.
-        self._loading = SeededLoading(always=True, never=_draws_nothing(dataset))
+        self._loading = SeededLoading(always=True, never=_uses_no_rng(dataset))
         self.sample(0)
         if self._collate is not default_collate:
             self.probes = list(self._kept)
@@ -253,10 +253,10 @@ class StreamDataset(CollatedDataset):
         raise self.refuse(f"{why}; {remedy}")
 
 
-def _draws_nothing(dataset: Any) -> bool:
+def _uses_no_rng(dataset: Any) -> bool:
     """Return whether a data set is known to draw no random numbers, so that loading it needs no seeding."""
     if type(dataset) is Subset:
-        return _draws_nothing(dataset.dataset)
+        return _uses_no_rng(dataset.dataset)
     return type(dataset) is TensorDataset or getattr(dataset, "repeatable", False)
 
 

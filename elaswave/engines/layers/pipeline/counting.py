@@ -87,8 +87,8 @@ def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
         if kind is not None and type(loss).forward is kind.forward:
             chosen = ("reduction", "weight", "ignore_index")
             return MODULES[kind], {name: getattr(loss, name) for name in chosen if hasattr(loss, name)}
-        plain = type(loss).forward.__module__ == nn.MSELoss.__module__  # another loss of torch.nn
-        return (type(loss).__name__, {"reduction": getattr(loss, "reduction", "sum")}) if plain else ("", {})
+        is_of_torch = type(loss).forward.__module__ == nn.MSELoss.__module__  # another loss of torch.nn
+        return (type(loss).__name__, {"reduction": getattr(loss, "reduction", "sum")}) if is_of_torch else ("", {})
     function, settings = (loss.func, loss.keywords) if isinstance(loss, partial) and not loss.args else (loss, {})
     name = getattr(function, "__name__", "")
     if getattr(functional, name, None) is not function:

@@ -382,13 +382,13 @@ class Executor:
     def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
         """Send tensors once the host has them; the header, if any, has the previous tag."""
         if self._stage.host_copies is None:
-            self._send_together(header, pack(tensors), peer, tag)
+            self._send_with_header(header, pack(tensors), peer, tag)
             return
         payload, views = allocate_payload(shapes_of(tensors), pinned=True)
         arrived = self._stage.host_copies.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
-        self._awaiting_host.append((arrived, partial(self._send_together, header, payload, peer, tag)))
+        self._awaiting_host.append((arrived, partial(self._send_with_header, header, payload, peer, tag)))
 
-    def _send_together(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
+    def _send_with_header(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
         """Start to send a payload, after its header if it has one; the header gets the time, and the tag before."""
         if header is not None:
             header[SENT_AT] = self._stage.meter.wall_ns()

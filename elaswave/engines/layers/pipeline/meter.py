@@ -144,7 +144,7 @@ class Meter:
         return [round(value) for row in table for value in row]
 
 
-class _MarkedPass(NamedTuple):
+class _TimedPass(NamedTuple):
     """A pass on a device; its times are indices of events."""
 
     key: PassKey
@@ -162,7 +162,7 @@ class DeviceMeter(Meter):
         self._device = device
         self._now = self._mark  # in place of the host's clock, as the host runs ahead of the device
         self._marks: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
-        self._passes: list[_MarkedPass] = []  # passes whose events `commit` will turn into seconds
+        self._passes: list[_TimedPass] = []  # passes whose events `commit` will turn into seconds
 
     def _mark(self) -> float:
         """Record a timing event on the device, and return its index, which stands for the time until `commit`."""
@@ -181,7 +181,7 @@ class DeviceMeter(Meter):
         """Record a pass as `Meter.note_pass` does, but by device events, which `commit` turns into seconds."""
         if not self._is_on:
             return
-        self._passes.append(_MarkedPass((kind, start, stop), int(began), int(self._now()), work, self._stamps.copy()))
+        self._passes.append(_TimedPass((kind, start, stop), int(began), int(self._now()), work, self._stamps.copy()))
         self._stamps.clear()
         if kind == FORWARD:
             self._timed_legs.add(start)

@@ -24,11 +24,11 @@ class SeededLayers:
     def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
         self._seed = seed
         self._generators = generators
-        self._never_drew: set[int] = set()  # layers that have used no random numbers, and so need no seeding
+        self._layers_without_rng: set[int] = set()  # layers that have used no random numbers, and so need no seeding
 
     def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
         """Call a layer with seeded generators, unless an earlier call has shown that it draws no random numbers."""
-        if number in self._never_drew:
+        if number in self._layers_without_rng:
             return layer(*inputs)
         key = hashlib.blake2b(repr((self._seed, number, *position)).encode(), digest_size=8).digest()
         with rng.restoring(self._generators):
@@ -37,7 +37,7 @@ class SeededLayers:
             seeded = rng.SavedStates(self._generators)
             output = layer(*inputs)
             if not seeded.changed():
-                self._never_drew.add(number)
+                self._layers_without_rng.add(number)
         return output
 
     def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
@@ -55,7 +55,7 @@ class SeededLayers:
         if versions != [tensor._version for tensor in inputs]:
             why = "start to draw random numbers late, and change their input; leave out inplace=True"
             raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
-        self._never_drew.difference_update(numbers)
+        self._layers_without_rng.difference_update(numbers)
         output = compute()
         if saved.changed():
             raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")

@@ -247,14 +247,14 @@ def fluid_cuts(
     bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
-    cut_by_step: dict[int, tuple[int, ...]] = {}  # a cut depends only on how many thresholds its rank has reached
-    steps = sorted(set(num_high.tolist()))
+    cut_by_level: dict[int, tuple[int, ...]] = {}  # a cut depends only on how many thresholds its rank has reached
+    thresholds = sorted(set(num_high.tolist()))
     cuts = []
     for rank in _bit_reversed(num_micro_batches):
-        step = bisect_right(steps, rank)
-        if step not in cut_by_step:
-            cut_by_step[step] = tuple((low + (rank < num_high)).tolist())
-        cuts.append(cut_by_step[step])
+        level = bisect_right(thresholds, rank)
+        if level not in cut_by_level:
+            cut_by_level[level] = tuple((low + (rank < num_high)).tolist())
+        cuts.append(cut_by_level[level])
     return tuple(cuts)
 
 

@@ -58,12 +58,12 @@ def leaf_for(sharding: Sharding, degrees: Degrees) -> ShardedLeaf:
     placements, shape, dtype, dimension_names = sharding
     partners = degrees.experts if is_of_experts(dimension_names) else degrees.tensor
     # After those of replicas comes FSDP2's placement, and then at most one of tensor or expert parallelism.
-    rows, *more = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
-    if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
+    fsdp, *inner = [*dropwhile(lambda placement: placement == Replicate(), placements)] or [None]
+    if not isinstance(fsdp, Shard | _StridedShard) or fsdp.dim or len(inner) > 1:
         reason = "is a DTensor that isn't sharded on dimension 0"
         raise NotElastic("job.keep", str(placements), reason, "keep its full_tensor()")
-    along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
-    return ShardedLeaf(tuple(shape), dtype, partners, along)
+    divided_dim = None if not inner else inner[0].dim if isinstance(inner[0], Shard) else WHOLE
+    return ShardedLeaf(tuple(shape), dtype, partners, divided_dim)
 
 
 def part_of(whole: torch.Tensor, like: Any) -> torch.Tensor:

@@ -32,12 +32,12 @@ from elaswave.state.states import ShardedLeaf
 
 def end_passes(units: Sequence[tuple[Any, Unit]]) -> None:
     """Forget a forward or backward pass that the script may have left unfinished."""
-    of_fsdp = [(module, unit) for module, unit in units if isinstance(unit, FSDPParamGroup)]
-    contexts = dict.fromkeys(module._get_fsdp_state()._state_ctx for module, _ in of_fsdp)
+    fsdp_units = [(module, unit) for module, unit in units if isinstance(unit, FSDPParamGroup)]
+    contexts = dict.fromkeys(module._get_fsdp_state()._state_ctx for module, _ in fsdp_units)
     for state in (state for context in contexts for state in context.all_states):
         if state._is_root:  # it has no unit if its blocks have all parameters
             state._reset_iter_state()
-    for _, unit in of_fsdp:
+    for _, unit in fsdp_units:
         unit._to_sharded()
         for part in unit.fsdp_params:  # what an error in backward has left would become part of the next gradients
             if hasattr(part, "_unsharded_param"):
@@ -71,7 +71,7 @@ def reshard_units(units: Sequence[tuple[Any, Unit]]) -> None:
 def _reshard_parameter(part: Any, info: FSDPMeshInfo) -> None:
     """Reshard one of torch's `FSDPParam`s in place for the mesh in `info`; its new local shard is zero."""
     length, *rest = part._orig_size
-    parts = info.shard_mesh_size
+    num_shards = info.shard_mesh_size
     index = info.shard_mesh_rank
     part.mesh_info = info
     part._sharding_spec = _uncached(part._sharding_spec)
@@ -80,8 +80,8 @@ def _reshard_parameter(part: Any, info: FSDPMeshInfo) -> None:
         part._unsharded_dtensor_spec = _uncached(part._unsharded_dtensor_spec)
         if hasattr(part, "_unsharded_param"):
             part._unsharded_param._spec = _uncached(part._unsharded_param._spec)
-    part.sharded_size = torch.Size([len(rows_of(length, parts, index)), *rest])
-    part.padded_sharded_param_size = torch.Size([len(rows_of(length, parts, 0)), *rest])
+    part.sharded_size = torch.Size([len(rows_of(length, num_shards, index)), *rest])
+    part.padded_sharded_param_size = torch.Size([len(rows_of(length, num_shards, 0)), *rest])
     padded = part._sharded_param_data.new_zeros(part.padded_sharded_param_size)
     if part.pin_memory:
         padded = padded.pin_memory()
@@ -89,10 +89,10 @@ def _reshard_parameter(part: Any, info: FSDPMeshInfo) -> None:
     part.sharded_param._local_tensor = padded.narrow(0, 0, part.sharded_size[0])
     part.sharded_param._spec = part._sharding_spec
     part.sharded_param.grad = None
-    for number, whole in enumerate(part.all_gather_outputs):  # the same memory, so that views of it remain valid
-        again = whole.new_empty(0).set_(whole.untyped_storage(), 0, (padded.numel() * parts,), (1,))
-        again.untyped_storage().resize_(0)
-        part.all_gather_outputs[number] = again
+    for number, output in enumerate(part.all_gather_outputs):  # the same memory, so that views of it remain valid
+        resized = output.new_empty(0).set_(output.untyped_storage(), 0, (padded.numel() * num_shards,), (1,))
+        resized.untyped_storage().resize_(0)
+        part.all_gather_outputs[number] = resized
 
 
 def _uncached(spec: DTensorSpec) -> DTensorSpec:

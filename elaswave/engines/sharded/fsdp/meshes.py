@@ -52,17 +52,17 @@ def grid_of(units: Sequence[tuple[Any, Unit]], context: int = 1) -> Grid:
     """
     workers = dist.get_world_size()
     replicas = set[int]()
-    tensor = set[int]()
-    experts = set[int]()
+    tp_sizes = set[int]()
+    ep_sizes = set[int]()
     for _, unit in units:
         info = unit.mesh_info
         replicas.add(1 if info.replicate_mesh_dim is None else info.mesh.size(info.replicate_mesh_dim))
         for part in unit.fsdp_params:
-            degrees = experts if is_of_experts(part.sharded_param.device_mesh.mesh_dim_names) else tensor
+            degrees = ep_sizes if is_of_experts(part.sharded_param.device_mesh.mesh_dim_names) else tp_sizes
             degrees.add(workers // info.mesh.size())
-    if max(len(replicas), len(tensor), len(experts)) > 1:
+    if max(len(replicas), len(tp_sizes), len(ep_sizes)) > 1:
         raise NotElastic("fully_shard", "the models", "have different meshes", "use one for all, and one for experts")
-    group = Grid.of_one_group(max(tensor, default=1), context, max(experts, default=1))
+    group = Grid.of_one_group(max(tp_sizes, default=1), context, max(ep_sizes, default=1))
     return replace(group, replicas=max(replicas), shards=workers // (max(replicas) * group.partners))
 
 
@@ -110,23 +110,23 @@ class Meshes:
 
         `grid`: that of the present members.
         """
-        names: dict[str | None, str] = {None: "shards"}
+        axes_by_name: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
             info = unit.mesh_info
             shard_axes = grid.shard_axes(info.shard_mesh_size)
             for axis, number in (("replicas", info.replicate_mesh_dim), (shard_axes, info.shard_mesh_dim)):
                 if number is not None:
-                    names[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
+                    axes_by_name[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
         if grid.partners > 1 and not self._known:
             self.first_name = distributed_c10d._world.group_count
         known = {id(mesh) for mesh, _ in self._known}
         for mesh in meshes:
             if id(mesh) not in known:
-                axes = [_axes_of(grid, names, *dimension) for dimension in _dimensions_of(mesh)]
+                axes = [_axes_of(grid, axes_by_name, *dimension) for dimension in _dimensions_of(mesh)]
                 self._known.append((mesh, axes))
-                self._learn_groups(mesh, axes, grid)
+                self._record_groups(mesh, axes, grid)
 
-    def _learn_groups(self, mesh: DeviceMesh, axes: Sequence[str], grid: Grid) -> None:
+    def _record_groups(self, mesh: DeviceMesh, axes: Sequence[str], grid: Grid) -> None:
         """Record the process group of each dimension of a mesh, with its axes.
 
         Dimensions that span all workers share the default group; in a batch it stands for the inner dimension.
@@ -145,7 +145,7 @@ class Meshes:
             for axes in ("", *grid.all_axes)
         }
         for group, axes in self._groups.items():
-            _stand_for(group, groups[axes])
+            _alias_group(group, groups[axes])
         # Model-parallel layers may look their group up by its original name.
         for name in self._names.keys() - distributed_c10d._world.pg_names.values() if self.first_name else ():
             distributed_c10d._register_process_group(cast(Any, name), groups[self._groups[self._names[name]]])
@@ -178,7 +178,7 @@ def _axes_of(grid: Grid, of_units: Mapping[str | None, str], name: str | None, s
     raise NotElastic("init_device_mesh", f"dimension {name or f'of size {size}'}", reason, remedy)
 
 
-def _stand_for(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
+def _alias_group(old: dist.ProcessGroup, new: dist.ProcessGroup) -> None:
     """Let a group of earlier members be another name for one of the present members."""
     vars(old).update(vars(new))
     world = distributed_c10d._world
