@@ -157,11 +157,11 @@ def events_since(follower: Follower, t: float, worker_ids: Collection[str]) -> l
     As with `skim`, the follower goes on with later events.
     """
     files = _files_of_workers(follower)
-    of_nodes = _events_of_nodes(follower, files)
+    node_events = _events_of_nodes(follower, files)
     wanted = [file for file in files if file.worker_id in worker_ids]
     for file in wanted:
         file.take(file.offset_at(t) - 4 * BLOCK_BYTES, file.size + 1)
-    return _merged(of_nodes, wanted)
+    return _merged(node_events, wanted)
 
 
 def _files_of_workers(follower: Follower) -> list[_WorkerFile]:

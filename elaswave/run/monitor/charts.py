@@ -248,13 +248,13 @@ def _recovery_band(x: Axis, recovery: MeasuredRecovery, start_t: float, top: flo
 def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
     """Label the changes of membership above a time chart with their view numbers, where there is room."""
     pieces = []
-    last = -100.0  # far enough to the left that the first label has room
+    last_label_x = -100.0  # far enough to the left that the first label has room
     for view in report.history.views:
         at = x(view.t - report.history.started_t)
-        if at - last > 80 and at < x.end - 30:
+        if at - last_label_x > 80 and at < x.end - 30:
             title = el("title", view.reason)
             pieces.append(el("text", title, f"view {view.epoch}", x=at + 3, y=top - 8, class_="tick"))
-            last = at
+            last_label_x = at
     return join(pieces)
 
 

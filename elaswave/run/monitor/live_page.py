@@ -110,11 +110,11 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
 
 def _cell(run: LiveRun, slot: RankState, state: str, x: float, y: float) -> Markup:
     """Draw one rank's box at (`x`, `y`), with details in its tooltip; `state` is a result of `activity_of`."""
-    kind = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
+    css_class = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
     summary = f"rank {slot.rank}: {run.describe_activity(slot, state)}; step {slot.step}, {duration(slot.step_s)}"
     summary += f"; layers {ranges_text(slot.layers) or 'all'}; pid {slot.pid}"
     title = el("title", f"{summary}; {slot.remark}" if slot.remark else summary)
-    box = el("rect", title, x=x, y=y, width=CELL, height=CELL / 2, rx=5, class_=f"rank {kind}".strip())
+    box = el("rect", title, x=x, y=y, width=CELL, height=CELL / 2, rx=5, class_=f"rank {css_class}".strip())
     return join([box, el("text", f"{slot.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])
 
 

@@ -147,8 +147,8 @@ class _Setups:
         self.slowdowns: dict[str, float] = {}  # also of workers that have gone
         # A worker that joins later is a member while it still replays, so it counts only from its first commit. Workers
         # whose events are not in this folder count at once.
-        founders = history.views[0].worker_ids() if history.views else frozenset[str]()
-        self._catching_up = set(history.writers - founders)
+        initial_workers = history.views[0].worker_ids() if history.views else frozenset[str]()
+        self._catching_up = set(history.writers - initial_workers)
 
     def advance(self, commits: Sequence[Commit]) -> _Setup:
         """Go on to the step with these commits, and return its setup: who computed which share, and who was slow."""

@@ -217,8 +217,8 @@ def _recovery(
     """
     lost = _lost_workers(history, epoch)
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
-    with_losses = [report for report in group if report.lost]
-    survivors = [report for report in with_losses if _was_member(history, report)] or with_losses
+    failure_reports = [report for report in group if report.lost]
+    survivors = [report for report in failure_reports if _was_member(history, report)] or failure_reports
     phases = {report.worker_id: phases_of.get(report.worker_id, ()) for report in survivors}
     fault_t, source = _fault_time(history, lost_ranks, lost, survivors, phases)
     next_t = {
@@ -241,7 +241,7 @@ def _recovery(
     return MeasuredRecovery(
         epoch=epoch,
         step=min(report.step for report in survivors),
-        cause=_cause(history, with_losses, lost_ranks, lost),
+        cause=_cause(history, failure_reports, lost_ranks, lost),
         lost_ranks=lost_ranks,
         lost_workers=tuple(member.worker_id for member in lost),
         fault_t=fault_t,
@@ -255,7 +255,7 @@ def _recovery(
         recomputed=sum(report.recomputed for report in group),
         recomputed_share=max(report.recomputed_share for report in group),
         bytes_moved=sum(report.bytes_moved for report in group),
-        plan=next((report.plan for report in with_losses if report.plan), ""),
+        plan=next((report.plan for report in failure_reports if report.plan), ""),
         superseded_by=min(later, default=None),
     )
 

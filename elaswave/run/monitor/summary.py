@@ -318,9 +318,9 @@ def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
     """Yield the text of `report.json` in pieces, as it has the loss and digest of perhaps millions of steps."""
     values = _without_lists_of_steps(report)
     # Serialize all else with a unique placeholder for the two lists, and stream these into the gaps.
-    place = secrets.token_hex()
-    values["steps"] |= {"losses": place, "digests": place}
-    *texts, end = json.dumps(values, indent=indent, allow_nan=False).split(f'"{place}"')
+    placeholder = secrets.token_hex()
+    values["steps"] |= {"losses": placeholder, "digests": placeholder}
+    *texts, end = json.dumps(values, indent=indent, allow_nan=False).split(f'"{placeholder}"')
     for column, text in enumerate(texts, start=1):  # a result is (step, loss, digest)
         yield f"{text}["
         entries = (result[column] for result in report.ledger.results())

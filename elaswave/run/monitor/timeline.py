@@ -133,11 +133,11 @@ class Utilization:
     def around(self, recovery: MeasuredRecovery) -> tuple[float | None, float | None]:
         """Return the median share of time in which workers computed, before a recovery and after it."""
         numbers = [step for step, *_ in self.steps]
-        first = bisect_right(numbers, recovery.step)
-        second = bisect_right(numbers, recovery.step + 1)  # skips the interrupted step
+        before_stop = bisect_right(numbers, recovery.step)
+        after_start = bisect_right(numbers, recovery.step + 1)  # skips the interrupted step
         earliest = recovery.step - UTILIZATION_STEPS
-        before = [busy for step, busy, _ in self.steps[:first][-UTILIZATION_STEPS:] if step > earliest]
-        after = [busy for _, busy, epoch in self.steps[second:][:UTILIZATION_STEPS] if epoch == recovery.epoch]
+        before = [busy for step, busy, _ in self.steps[:before_stop][-UTILIZATION_STEPS:] if step > earliest]
+        after = [busy for _, busy, epoch in self.steps[after_start:][:UTILIZATION_STEPS] if epoch == recovery.epoch]
         return (median(before) if before else None, median(after) if after else None)
 
 
