@@ -81,13 +81,14 @@ def is_worker_itself() -> bool:
     worker_pid = os.environ.get(WORKER_PID)
     parent = os.environ.get(PARENT_PID, "")
     if worker_pid is None and parent.isdigit() and _descends_from(int(parent)):
+        # The first process below the agent that asks is the worker; its children inherit the variable.
         worker_pid = str(os.getpid())
         os.environ[WORKER_PID] = worker_pid
     return worker_pid == str(os.getpid())
 
 
 def _descends_from(ancestor: int) -> bool:
-    from elaswave.base.processes import parent_pid  # after the kernel has been asked
+    from elaswave.base.processes import parent_pid  # late, so that no import delays `die_with_parent`
 
     pid = os.getppid()
     while pid > 1 and pid != ancestor:

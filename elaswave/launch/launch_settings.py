@@ -125,7 +125,7 @@ def _first_ephemeral() -> int:
         first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
         return DEFAULT_FIRST_EPHEMERAL
-    return max(first, PORT_CANDIDATES + 1025)
+    return max(first, PORT_CANDIDATES + 1025)  # keeps all candidates above the privileged ports
 
 
 def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
@@ -159,12 +159,10 @@ def variables_for_workers(settings: Elasticity) -> dict[str, str]:
 
 
 def with_launcher_settings(config: Config, environ: Mapping[str, str], training: int = 0) -> Config:
-    """Return a worker's config with the settings that its launcher was given.
+    """Return a worker's config with the settings that its launcher was given, which win over the script's.
 
-    `training` is the number of trainings that the script has done before.
-
-    They win over the script's. But the variables for `[checkpoint]` hold only where the script leaves the default, so
-    that one recipe serves scripts that have chosen and scripts that have not.
+    `ELASWAVE_CHECKPOINT_*` variables are the exception: they apply only where the script leaves the default, so that
+    one launch recipe fits all scripts. `training` is the number of trainings that the script has done before.
     """
     if checkpoint := _checkpoint_in(environ):
         script_choices = config.checkpoint.model_dump(exclude_defaults=True)

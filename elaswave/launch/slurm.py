@@ -79,9 +79,9 @@ class Records:
         self._name = name
         self._nodes = [str(index) for index in range(num_nodes)]
         self._heartbeat = 0
-        self._texts: dict[str, str] = {}
+        self._texts: dict[str, str] = {}  # the last content of each participant's heartbeat file
         self._unchanged_polls: dict[str, int] = {}
-        self._leader = BATCH
+        self._leader = BATCH  # the first living participant, which ends the allocation
 
     def poll(self, state: str) -> None:
         """Write this participant's heartbeat and `state`, and read the others' to find who is to end the allocation.
@@ -115,7 +115,10 @@ class Records:
 
     @property
     def must_end_allocation(self) -> bool:
-        """Whether this participant leads, and no agent runs any more. Before one has exited, they may still start."""
+        """Whether this participant is the leader, and every node's agent has exited or gone silent.
+
+        At least one must have exited: before that, the silent ones may still be starting.
+        """
         if self._leader != self._name:
             return False
         running = [node for node in self._nodes if self._status_of(node) is None]
@@ -136,7 +139,7 @@ class Allocation:
     def __init__(self, state: Path, name: str) -> None:
         self._id = os.environ["SLURM_JOB_ID"]
         self._state = state
-        self._training_id = os.environ.get("JOIN") or self._id
+        self._training_id = os.environ.get("JOIN") or self._id  # JOIN names the job whose training this one joins
         self._folder = state.with_name(f"{state.name}.{self._id}")
         self.records = Records(self._folder, name, int(os.environ["SLURM_JOB_NUM_NODES"]))
 
@@ -198,14 +201,14 @@ class Allocation:
     def _is_running(self) -> bool:
         """Return whether the job still runs, which it doesn't once Slurm ends it.
 
-        `scontrol requeue` would revive a cancelled job.
+        Check this before `scontrol requeue`, which would revive a cancelled job.
         """
         return self._squeue("%T") in RUNNING_STATES
 
     def time_limit(self) -> Deadline | None:
         """Return the deadline of the job's time limit; None if there is none, or if Slurm ends the job already."""
         state, _, time_left = self._squeue("%T %L").partition(" ")
-        fields = time_left.replace("-", ":").split(":")
+        fields = time_left.replace("-", ":").split(":")  # squeue writes days-hours:minutes:seconds
         if state not in RUNNING_STATES or not all(field.isdigit() for field in fields):
             return None
         units_s = (1, 60, 3600, 86400)

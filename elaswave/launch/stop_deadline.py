@@ -59,7 +59,8 @@ class StopDeadline(Deadline):
 
         Workers' requests for more time are read later, from `run_folder` and from their `mailboxes`.
         """
-        super().__init__(stop_timeout_s(settings, None) + margin_s, clock)  # NFS would remember a missing file
+        # The run folder isn't read yet: NFS would cache that the file with the workers' request is missing.
+        super().__init__(stop_timeout_s(settings, None) + margin_s, clock)
         self._current_timeout_s = lambda: stop_timeout_s(settings, run_folder, mailboxes) + margin_s
 
     def left_s(self) -> float:
@@ -84,7 +85,7 @@ class StopEstimate:
         self._run_folder = run_folder
         self._steps_s = deque([0.0] * STEPS_COMPARED, maxlen=STEPS_COMPARED)
         self._checkpoint_s = 0.0
-        self._granted_s = stop_timeout_s(settings, None)
+        self._granted_s = stop_timeout_s(settings, None)  # the stop timeout that the launchers know of
         self._has_warned = False
 
     @property
@@ -94,6 +95,7 @@ class StopEstimate:
     def note_step(self, seconds: float) -> None:
         """Note how long a step took, and ask the launchers for a longer stop timeout if a step and a save need one."""
         self._steps_s.append(seconds)
+        # The shortest recent step counts, as a long one may have included a compilation or a recovery.
         self._request(RESERVE * (min(self._steps_s) + self._checkpoint_s))
 
     def note_checkpoint(self, seconds: float) -> None:

@@ -26,9 +26,10 @@ class CopyListener:
     def __init__(self) -> None:
         self.socket_name = f"elaswave-understudy-{secrets.token_hex(12)}"
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        # The leading NUL makes it an abstract socket, which leaves no file.
         self._listener.bind("\0" + self.socket_name)
         self._listener.listen(CONNECTIONS_MAX)
-        self._connections: dict[int, socket.socket] = {}  # by the process that has made each
+        self._connections: dict[int, socket.socket] = {}  # by the pid of the spare that has connected
 
     def _accept(self) -> None:
         """Accept the connections that wait, but only those of this agent's children."""
@@ -82,7 +83,7 @@ def adopt(
     The fork gets these variables and streams over `connection`. Raises OSError if it is gone.
     """
     with adopting():
-        receive_message(connection)
+        receive_message(connection)  # the fork's message that it is ready
         send_message(connection, variables, [stdout, stderr])
         return AdoptedProcess(receive_message(connection)[0]["pid"], command)
 
@@ -94,6 +95,7 @@ def _is_readable(connection: socket.socket) -> bool:
 
 
 def _has_message(connection: socket.socket) -> bool:
+    """Return whether a readable connection has data; if it has none, the other side has closed it."""
     with contextlib.suppress(OSError):
         return bool(connection.recv(1, socket.MSG_PEEK))
     return False

@@ -40,12 +40,12 @@ class FailureLines:
     def __init__(self) -> None:
         self._view: View | None = None
         self._failures: list[_Failure] = []
-        self._told_epoch = 0  # of the last recovery whose line was returned
+        self._told_epoch = 0  # the view number of the last recovery that was reported
 
     def poll(self, view: View | None, node_id: str, running: Collection[str], now_t: float) -> Iterator[str]:
         """Yield the lines about failures and recoveries that are new since the last call.
 
-        `running` names the workers of this node whose end, if they have ended, has not been told yet.
+        `running` has the ids of this node's workers whose exit the agent has not reported yet.
         """
         if view is None:
             return
@@ -75,7 +75,7 @@ class FailureLines:
         if not failed or survivor is None or survivor.node_id != node_id or before.finished:
             return
         self._failures.append(_Failure(before, failed, seen_t=now_t, read_t=now_t))
-        parts = view.reason.split("; ")
+        parts = view.reason.split("; ")  # each failure has a part that ends in " rank N: cause"
         for member in failed:
             if member.node_id != node_id:
                 cause = next((part.partition(": ")[2] for part in parts if f" rank {member.rank}: " in part), "")
@@ -115,7 +115,8 @@ class FailureLines:
         elif (folder := current_run_folder()) is not None:
             follower = Follower(of_newest_training(folder))
             events = events_since(follower, failure.seen_t - MARGIN_S, failure.before.worker_ids())
-            failure.follower = follower if events else None  # it would read a long run from its beginning
+            # A follower that has found no events is dropped, as it would read a long run from its beginning.
+            failure.follower = follower if events else None
             failure.events = [
                 event
                 for event in events

@@ -123,7 +123,8 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
             gc.freeze()  # or the next collections would each go through all that was imported
     finally:
         os.environ.__class__ = plain_class
-    return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})  # `become_worker` does what depends on it
+    # `NODE_SOCKET` may differ in a worker: `become_worker` repeats what the imports do with it.
+    return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})
 
 
 def keep_unions_as_written() -> None:
@@ -148,6 +149,7 @@ def has_used_accelerator() -> bool:
 
     process = os.fork()
     if process == 0:
+        # torch can tell this only in a forked child, which answers by its exit status.
         os._exit(torch.cuda._is_in_bad_fork() or torch.xpu._is_in_bad_fork())
     return os.waitpid(process, 0)[1] != 0
 
@@ -295,14 +297,14 @@ class ForkServerLoop:
             gc.freeze()
         for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
             if (registration := finalizer.peek()) and registration[1].__module__ == "torch.library":
-                finalizer.atexit = False  # each worker would take back all operators of torch as it ends
+                finalizer.atexit = False  # or each worker would unregister all of torch's operators at its exit
         self._answer(ready=1)
 
     def serve(self) -> Sequence[str]:
         """Fork workers until the agent ends. Returns only in a forked worker: its command, without `python -u`."""
         gc.collect()
         gc.freeze()  # the garbage collector would write to the memory that workers share
-        bootstrap.die_with_parent(self._agent, number=0)
+        bootstrap.die_with_parent(self._agent, number=0)  # no signal: outlive the agent, to kill its workers' children
         while True:
             try:
                 self._watch_workers()
@@ -321,14 +323,15 @@ class ForkServerLoop:
                     become_worker(**request, descriptors=descriptors, agent=self._agent)
                     return request["words"]
             else:
-                self._answer(pid=0)
+                self._answer(pid=0)  # a refusal: the agent starts this worker itself
             for descriptor in descriptors:
                 os.close(descriptor)
 
     def _watch_workers(self) -> None:
-        """Wait for the agent, and forget workers that end meanwhile: the agent ends what those have started.
+        """Wait for the agent's next message, and stop watching the workers that exit meanwhile.
 
-        If they have ended with the agent, its connection breaks a moment later.
+        A living agent kills their child processes. Workers that have died with the agent stay on the list, so that this
+        server kills their children; the agent's connection then breaks within `AGENT_ENDS_S`.
         """
         channel = self._channel.fileno()
         while channel not in select.select([channel, *self._workers], [], [])[0]:

@@ -62,9 +62,9 @@ def _as_announced(host: str) -> str:
     A name that stands for loopback here becomes that address; the address of all interfaces becomes an empty string.
     """
     try:
-        address = ipaddress.ip_address(socket.getaddrinfo(host, None)[0][4][0])
+        address = ipaddress.ip_address(socket.getaddrinfo(host, None)[0][4][0])  # the first result's IP address
     except (OSError, ValueError):
-        return host  # to listen there fails, with the reason
+        return host  # listening there will fail later, with a better error
     if address.is_unspecified:
         return ""
     return str(address) if address.is_loopback else host

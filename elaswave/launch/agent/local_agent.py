@@ -95,7 +95,7 @@ class ElasticAgent(LocalElasticAgent):
         self._notice = notices.Notice()
         self._notice_signals = notices.launcher_signals()
         self._spot_notice = threading.Event()
-        self._why_leaving = ""  # if not for a signal
+        self._why_leaving = ""  # why this node leaves the job; empty if a signal is the cause
         self._failure_lines = FailureLines()
         self._shown_view: View | None = None
         notices.outlast_terminal()
@@ -124,7 +124,8 @@ class ElasticAgent(LocalElasticAgent):
         """Start the node's first workers as `WorkerProcess`es, and begin to supervise them; return pids by rank."""
         # torch's context starts each worker with this function
         processes.get_subprocess_handler = partial(self._start_first_process, worker_group.spec)  # type: ignore[assignment]
-        if isinstance(worker_group.spec.entrypoint, str):  # for a function, nobody reports the processes
+        # The processes of a function entry point are never registered with the node's service.
+        if isinstance(worker_group.spec.entrypoint, str):
             self._handler.node().note_launching()
         with _keeping_sighup_ignored():
             pids = super()._start_workers(worker_group)
@@ -151,7 +152,7 @@ class ElasticAgent(LocalElasticAgent):
             start_timeout_s=settings.start_timeout_s,
         )
         script = self._program.script
-        # only then can `gpu_gate` keep a standby from the GPU of another rank
+        # Only for such a script can `gpu_gate` keep a standby off the GPUs of other ranks.
         has_gpu_gate = script.is_known and not script.imports.creates_group
         can_have_spares = has_gpu_gate or GPUS_OF_RANKS not in context.envs[0]
         context.__class__ = PerRankContext
@@ -176,7 +177,7 @@ class ElasticAgent(LocalElasticAgent):
 
     def _on_notice(self, number: int, _frame: FrameType | None) -> None:
         """Leave at the next check; a second signal kills all workers of this node at once."""
-        if not self._notice.record(number):
+        if not self._notice.record(number):  # the first signal
             self._handler.is_leaving = True
             return
         if isinstance(self._pcontext, PerRankContext):
@@ -202,7 +203,7 @@ class ElasticAgent(LocalElasticAgent):
                 state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
             )
         self._check_membership(context)
-        if self._handler.is_leaving:  # it was told to while it looked for its job
+        if self._handler.is_leaving:  # a signal came while the node was rejoining
             return RunResult(state=WorkerState.HEALTHY)
         self._update_pids(context, worker_group)
         result = super()._monitor_workers(worker_group)
@@ -310,7 +311,7 @@ class ElasticAgent(LocalElasticAgent):
         self._handler.node().leave(deadline, is_interrupt=is_interrupt, at_once=is_waiting)
         if deadline.passed():
             agent_log.error("not stopped after %.0f s, so killed; see elasticity.leave_timeout_s", deadline.timeout_s)
-        if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
+        if is_interrupt and is_at_rest:  # after its training, a script doesn't see the request to leave
             for rank in context.workers.ranks:
                 rank.process.send_signal(signal.SIGINT)
         exit_s = self._stop_timeout_s(context) if is_interrupt else EXIT_AFTER_LEAVE_S  # scripts save at Ctrl-C

@@ -39,7 +39,7 @@ class Rank:
     process: WorkerProcess  # the newest one, which may have ended
     environment: dict[str, str]  # torchrun's variables for its processes
     has_joined: bool = False  # its process has been in a view
-    job_rank: int | None = None  # which it had there
+    job_rank: int | None = None  # its process's global rank in that view
     is_replacement: bool = False  # its process is not its first
     restart_count: int = 0  # spares that have taken it over don't count
     restart_at_s: float | None = None  # when to start its next process; None while it has one
@@ -119,7 +119,7 @@ class LocalRanks:
         rank.restart_count += 1
         rank.environment["TORCHELASTIC_RESTART_COUNT"] = str(rank.restart_count)
         destination = self.logs.for_restart(rank.local_rank, rank.restart_count)
-        # A script may refuse a folder that has the files of its setup, and no checkpoint.
+        # The job's files are normally hidden from a replacement's setup. After repeated failures, try with them.
         files = {write_sandbox.PRESENT_VARIABLE: "1"} if rank.failed_setups == SETUPS_WITH_HIDDEN_FILES else {}
         try:
             process = self.start_process(rank, rank.successor_variables | files, destination)

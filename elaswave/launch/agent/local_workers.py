@@ -153,7 +153,7 @@ class LocalWorkers:
             rank.job_rank = view.rank_of(worker_id)
             rank.has_joined = rank.job_rank is not None
             if view.finished and rank.is_replacement and not rank.has_joined and worker_id not in view.departed:
-                rank.process.kill()  # it may be far from the line at which it would learn that it comes too late
+                rank.process.kill()  # the job is over, and this replacement might take long to notice
                 self.ranks.retire(rank)
                 return
         if rank.process.poll() == EXIT_GOES_BACK and _has_asked_to_go_back(rank):
@@ -224,6 +224,7 @@ class LocalWorkers:
         if decision.action is Action.DONE:
             if exit_code < 0 and worker_end.is_job_finished:  # the others have finished before this end was seen
                 self._explain_exit(rank, exit_code, report)
+                # A worker that has asked for a successor was the main worker, whose last work is now undone.
                 if successor.variables_after(rank.process.mailbox, {}):
                     self._has_failed_after_loop = True
                     self._give_up(rank, MAIN_LEFT_UNDONE, report)
@@ -256,15 +257,15 @@ class LocalWorkers:
 
         That keeps the rank for the restart of all workers that follows. The cause need not lie in the script.
         """
-        what = report.error.partition(". ")[0]
+        what = report.error.partition(". ")[0]  # the first sentence
         self.ranks.warn(f"the main worker's successor can't join, as it {what}")
         rank.successor_variables = {}
         self.ranks.restart(rank)
 
     def _choose_next_process(self, rank: Rank) -> None:
-        """Decide whether the next process of a rank is a successor of the main worker.
+        """Set the variables that make a rank's next process the main worker (its "successor"), or clear them.
 
-        No spare can replace a worker that has run the script's setup as the main one.
+        A worker that has run the script's setup as the main one needs a new process that does so, too; no spare has.
         """
         rank.successor_variables = successor.variables_after(rank.process.mailbox, rank.successor_variables)
 

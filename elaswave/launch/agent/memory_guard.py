@@ -37,10 +37,10 @@ class MemoryGuard:
         self.are_workers_measured = False
         self._has_rank = has_rank
         self._gauge = MemoryGauge()
-        self._worker_bytes = 0  # the most that one has held
+        self._worker_bytes = 0  # the largest peak memory of any worker
         self._worker_score = host_memory.oom_score_adj()
-        self._standbys: dict[WorkerProcess, int] = {}  # with their start times
-        self._ended: dict[WorkerProcess, Room | None] = {}  # with the room then, if the workers were measured
+        self._standbys: dict[WorkerProcess, int] = {}  # each one's start time, which guards against reused pids
+        self._ended: dict[WorkerProcess, Room | None] = {}  # standbys that were killed; see `take_ended`
         self._changed = threading.Condition()
         self._is_closed = False
         self._thread: threading.Thread | None = None
@@ -82,9 +82,9 @@ class MemoryGuard:
                 host_memory.set_oom_score_adj(standby.pid, self._worker_score)
 
     def take_ended(self) -> dict[WorkerProcess, Room | None]:
-        """Return the standbys that this guard has killed since the last call, each with the room at that time.
+        """Return the standbys that this guard has killed since the last call, each with the free memory at that time.
 
-        The room is None for those that gave way to workers that were still starting.
+        The value is None for a standby that was killed before the workers' size had been measured.
         """
         with self._changed:
             ended = self._ended
@@ -114,7 +114,7 @@ class MemoryGuard:
                 self._changed.wait(self._check() if self._standbys else None)
 
     def _check(self) -> float:
-        """Kill the standbys if the memory's reserve is touched; return the seconds until the next check."""
+        """Kill the standbys if less memory is free than the reserve; return the seconds until the next check."""
         are_workers_measured = self.are_workers_measured
         room = room_in(self._gauge.pools(), are_workers_measured=are_workers_measured)
         for standby, ticks in [*self._standbys.items()]:

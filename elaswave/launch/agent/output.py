@@ -181,10 +181,8 @@ class WaitNotice:
     def next_line(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
         """Return a line for the user if the job has not formed, has paused or has resumed; otherwise None.
 
-        `waits_for` tells what a job that does not form lacks, if this node knows.
-
-        Each pause gives one, and another when the number of workers changes. A job that does not form gives one each
-        time it has taken twice as long.
+        A pause is reported once, and again when the number of workers changes. A job that doesn't form is reported each
+        time its wait has doubled; `waits_for` returns what it lacks, or an empty string if that is unknown.
         """
         if view is None:
             if now - self.started_s < self._next_forming_s:

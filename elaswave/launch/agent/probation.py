@@ -58,7 +58,7 @@ class Probation:
         self._has_seen_failure = False
         self._first_failure: ExitReport | None = None
         self._has_file = False
-        self._is_over = ranks.service.view is not None  # stays so if the storage can't tell
+        self._is_over = ranks.service.view is not None  # a guess, which `_create_file` corrects if the storage works
         outages.attempt(self._create_file, None)
 
     def _create_file(self) -> None:
@@ -69,7 +69,7 @@ class Probation:
             self._has_file = True
 
     def _ask_workers(self) -> None:
-        """End the probation if a worker of this node has committed its last step."""
+        """End the probation (the job's first steps) if a worker of this node has reported that it is past them."""
         self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
 
     def _is_running(self) -> bool:
@@ -84,7 +84,7 @@ class Probation:
 
         Later failures may just follow from the first.
         """
-        self._ask_workers()  # before this one's rank gets another process
+        self._ask_workers()  # now, as the worker's report is lost when its process is replaced
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True
             if process.marks.has_become_elastic:
@@ -96,6 +96,7 @@ class Probation:
     def note_end_of_job(self, error: str) -> None:
         """Take the job's error as the first failure if this node has seen none: only other nodes may have failed."""
         if not self._has_seen_failure:
+            # The job's error is treated like that of a worker with exit code 1.
             self._first_failure = suspicious_failure(1, ExitReport(error=error), resume_setting())
 
     def concerns_workers(self) -> bool:

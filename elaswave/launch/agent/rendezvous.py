@@ -170,7 +170,7 @@ class ElasticRendezvous(RendezvousHandler):
             raise self._service.error or LaunchError("a worker of this node failed for good; see its message above")
         # torchrun then assigns ranks without the store, on which nodes that join later would block
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
-        # a run that goes on with other workers may keep its steps: with the number that it began with
+        # To resume on other workers with steps of the same size, the user may set this to the original number.
         os.environ.setdefault(WORKERS, str(self._params.min_nodes * self._workers_per_node()))
         index = self.node().node_index
         size = max(index + 1, self._params.min_nodes)
@@ -321,6 +321,7 @@ class ExitBarrier:
         self.timeout = timeout
 
     def add(self, _key: str, _amount: int) -> int:
+        """Count nothing: torchrun's barrier counts its nodes with this, but `wait` watches the job's members."""
         return 0
 
     def set(self, _key: str, _value: object) -> None:

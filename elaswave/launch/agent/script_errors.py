@@ -18,10 +18,10 @@ class ScriptErrors:
 
     def __init__(self, ranks: LocalRanks) -> None:
         self._ranks = ranks
-        self._start_errors: dict[int, str] = {}  # by local rank: of its first process, before any step
+        self._start_errors: dict[int, str] = {}  # by local rank: its first process's error before any step
         self._behind_batches: dict[str, ExitReport] = {}  # by worker id
-        self._of_main_task: dict[int, ExitReport] = {}  # by local rank: the last one behind the batches of a step
-        self._undone_task: ExitReport | None = None
+        self._of_main_task: dict[int, ExitReport] = {}  # by local rank: the main worker's last such error
+        self._undone_task: ExitReport | None = None  # a main worker's error that its replacement has repeated
 
     def add(self, rank: Rank, report: ExitReport) -> None:
         """Keep a worker's exception if it may later make the job count as failed, though the others go on.
@@ -51,6 +51,7 @@ class ScriptErrors:
         """Return why the job counts as failed, once this node's workers have ended; empty if no error says so."""
         for worker_id, report in self._behind_batches.items():
             final_step = self._ranks.service.final_step_after(worker_id)
+            # No later step has followed the error, so nobody has made up for the failed code, such as a save.
             if final_step is None or final_step == report.computed_step:
                 return f"the script has failed after step {report.computed_step}: {report.error}"
         reports = self._behind_batches.values()

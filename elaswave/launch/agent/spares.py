@@ -45,15 +45,15 @@ class Spares:
         self._delay_s = float(os.environ.get(DELAY_VARIABLE, DEFAULT_DELAY_S))
         self._spares: list[_Spare] = []
         self._copies = CopyListener()
-        self._adopts_copies = True
-        self._wait_early = False  # for their GPU
+        self._adopts_copies = True  # whether the fork that an activated spare leaves becomes the next spare
+        self._wait_early = False  # whether standbys wait for their rank, and so their GPU, at the framework's import
         self._started_count = 0
         self._history = RestartHistory()  # since a spare has last taken a rank
         self._view_epoch = -1
         self._last_change_s = SYSTEM.monotonic()
         self._guard = MemoryGuard(lambda worker_id: ranks.service.has_local_rank(worker_id))
         self._next_room_check = Deadline(0.0)
-        self._waits_for_measure = False  # a spare has given way to workers that had not trained yet
+        self._waits_for_measure = False  # memory was short: start no spare until the workers' size is known
         self._notices = Notices()
 
     def poll(self, will_script_join: Callable[[], bool]) -> None:
@@ -64,7 +64,7 @@ class Spares:
         """
         self._guard.note_training(self._workers)
         exit_codes = [(spare, spare.process.poll()) for spare in self._spares]
-        self._bury_guarded()  # after that poll, so that none of them is taken for a failure
+        self._bury_guarded()  # after the poll, so that no such kill counts as a failure
         for spare, exit_code in exit_codes:
             if spare in self._spares and exit_code is not None:
                 self._handle_exit(spare, exit_code)
@@ -191,7 +191,8 @@ class Spares:
             self._give_up_for_memory(f"the kernel has killed the standby (pid {spare.process.pid}) for lack of memory")
             return
         report = exit_report.read(spare.process.mailbox)
-        if report is not None and report.trace and self._history.failures:  # not the first: the next may do better
+        # The first failure of a spare isn't shown, as the next spare may succeed.
+        if report is not None and report.trace and self._history.failures:
             self._ranks.error_printer.show(f"a spare (pid {spare.process.pid})", report)
         self.note_failure(report)
         decision = decide(WorkerEnd(exit_code=exit_code, has_joined=False), self._history, self._max_restarts)
@@ -226,10 +227,10 @@ class Spares:
         return (is_among_first or is_settled) and not self._ranks.service.at_rest()
 
     def _start_if_room(self, copy: socket.socket | None = None) -> None:
-        """Start a spare, or adopt a `copy`, if the node's memory has room for it.
+        """Start a spare if the node's memory has room for it; with `copy`, adopt the fork at that connection instead.
 
-        A copy needs as much room: it shares its memory with the new worker at first, which then grows by as much as a
-        new spare would.
+        Such a fork of an activated spare needs as much room as a new process: it shares its memory with that worker
+        only at first.
         """
         is_measured = self._guard.are_workers_measured
         if self._waits_for_measure and not is_measured:
@@ -249,7 +250,7 @@ class Spares:
         """Start a spare with the last rank's command, or adopt the former spare's fork that waits at `copy`."""
         self._started_count += 1
         destination = self._ranks.logs.for_spare(self._started_count)
-        *_, last_rank = self._ranks  # scripts do more on rank 0
+        *_, last_rank = self._ranks  # not rank 0, on which scripts do extra work such as logging
         variables = {SPARE: "1", ADOPTION_SOCKET: self._copies.socket_name}
         if self._wait_early:
             variables[WAITS_EARLY] = "1"

@@ -148,7 +148,7 @@ class StartedScript:
     def joins_job(self) -> bool:
         """Whether the script's text shows that it joins the job, so that its spares start with the workers.
 
-        It is False for the built-in trainer, whose spares have no files to find.
+        Starting together lets them see the same files. The built-in trainer doesn't need that, so it gives False.
         """
         return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER_MODULE
 
@@ -238,7 +238,7 @@ class _ImportScanner:
         self._creates_group = False
         self._has_imported_torch = False
         self._compiles = False
-        self._variables: set[str] = set()  # that are set before torch is imported
+        self._variables: set[str] = set()  # environment variables that are set before torch is imported
         self._variables_in_functions: set[str] = set()
         self._has_changed_imports = False  # later imports may depend on what the script has done
         self._paths = [first_folder, *sys.path[1:]]
@@ -246,7 +246,8 @@ class _ImportScanner:
 
     def imports(self) -> ScriptImports:
         """Return the result of the scan: the modules to import ahead, and the variables that may affect them."""
-        may_set_variables = self._has_changed_imports or self._variables_in_functions  # which may say how to compile
+        # Variables may configure torch's compiler, so it is imported ahead only if the script sets none.
+        may_set_variables = self._has_changed_imports or self._variables_in_functions
         modules = [*self.modules, COMPILER] if self._compiles and not may_set_variables else self.modules
         variables = self._variables if self._has_imported_torch else self._variables | self._variables_in_functions
         return ScriptImports(
@@ -361,6 +362,7 @@ def _variables_set(code: ast.AST) -> Iterator[str]:
 
 
 def _last_name(node: ast.AST) -> str:
+    """Return the last part of a dotted name, such as `environ` of `os.environ`; empty for other expressions."""
     if isinstance(node, ast.Attribute):
         return node.attr
     return node.id if isinstance(node, ast.Name) else ""
@@ -379,7 +381,7 @@ def run(words: Sequence[str]) -> None:
     A process that repeats what other workers have done enters the write sandbox first. A script that doesn't import
     elaswave gets the hooks that make it elastic.
     """
-    logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
+    logging.getLogger("__main__").setLevel(logging.NOTSET)  # a fork of torchrun inherits the level of its logger
     _print_whole_lines()
     stacks.print_at_crash()
     arrival.sandbox_if_late()
@@ -430,6 +432,7 @@ def _make_elastic_if_unedited(program: str) -> None:
     facts = _facts_about(program, os.environ)
     if facts is None:
         return
+    # The job has failed in its first steps, and now runs as under torchrun.
     if UNPATCHED in os.environ:
         marks.create()
         marks.note_group()

@@ -93,7 +93,7 @@ def meeting_of(endpoint: str, flags: TorchrunFlags, min_nodes: int, max_nodes: i
 def wished_index(flags: TorchrunFlags, min_nodes: int) -> int:
     """Return the index that this node asks for: `--node-rank`, or 0 if that is not below `min_nodes`.
 
-    The job might then begin without a node before this one, and ranks have no gaps.
+    With a higher index, the job might begin while a lower one is missing, which would leave a gap in the ranks.
     """
     return flags.node_rank if 0 <= flags.node_rank < min_nodes else 0
 

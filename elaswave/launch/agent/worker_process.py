@@ -74,7 +74,7 @@ def _words_of(command: Sequence[str]) -> Sequence[str]:
 def without_own_settings(environment: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the settings that ElasWave has added for cuBLAS and glibc.
 
-    The seed of hashes stays: torchrun's workers may draw the same.
+    `PYTHONHASHSEED` stays: under torchrun it is random, so a script must work with any value.
     """
     plain = bootstrap.without_tunable(environment)
     if plain.pop(HAS_SET_WORKSPACE, ""):
@@ -144,7 +144,7 @@ class WorkerProcess(SubprocessHandler):
 
     @property
     def has_trained(self) -> bool:
-        """Whether the worker has committed the last step of the job's probation, or a later one."""
+        """Whether the worker has committed a step at or after the end of the probation, the job's first steps."""
         return bool(self.mailbox.newest(Topic.TRAINED))
 
     def poll(self) -> int | None:

@@ -104,6 +104,7 @@ def _limit_reached(end: WorkerEnd, history: RestartHistory, max_restarts: int) -
 
 
 def _backoff_s(failures: int) -> float:
+    """Return the delay before a restart: none after the first failure in a row, then doubling up to a limit."""
     if failures < 2:
         return 0.0
     doublings = min(failures - 2, 30)  # more would overflow a float in the end

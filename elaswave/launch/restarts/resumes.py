@@ -82,7 +82,10 @@ class ResumeRecord:
 
     @property
     def steps_to_load(self) -> int:
-        """How many steps a script may take without its checkpoint: no rank may get as far as its first save."""
+        """The number of warm-up steps that a restarted script may take before it must have loaded its checkpoint.
+
+        They end one step before its first save, which could overwrite that checkpoint.
+        """
         return min(WARM_UP_STEPS_MAX, self.steps_to_first_save - 1)
 
     def step_after(self, steps_taken: int) -> int:
@@ -122,6 +125,7 @@ def judge(record: ResumeRecord, before_step: Fingerprint, steps_taken: int = 0) 
 
 
 def _saves_state(record: ResumeRecord) -> bool:
+    """Return whether any of the script's checkpoints includes the optimizer's state."""
     return any(saved.fingerprint.has_state for saved in record.checkpoints)
 
 
@@ -167,9 +171,9 @@ def stopped(record: ResumeRecord, steps_taken: int) -> ResumeRecord:
 
 
 def with_steps_of_other_rank(stored: ResumeRecord, steps_taken: int) -> ResumeRecord:
-    """Return a stored record with the step that a surviving rank has reached.
+    """Return a stored record, advanced to the step that a surviving rank has reached after `steps_taken` steps.
 
-    Rank 0's node stores a stopped record only when it changes, so a survivor has counted more steps since.
+    Rank 0's node doesn't store the record at every step, so its step may be out of date.
     """
     return replace(stored, reached_step=max(stored.reached_step, stored.step_after(steps_taken)))
 

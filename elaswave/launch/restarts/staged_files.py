@@ -53,8 +53,8 @@ class StagedFile:
         self.folder.mkdir(mode=0o700)
         stem = name.rpartition(".")[0] if "." in name else name
         staged = self.folder / f"{stem}.partial"
-        staged.touch()
-        staged.unlink()  # mounts of object stores write each file once
+        staged.touch()  # raises now if the file can't be created
+        staged.unlink()  # mounts of object stores can't write to an existing file
         return staged
 
     def publish(self, staged: Path, keep_old: Callable[[Path, bool], None] | None = None) -> None:
@@ -93,6 +93,7 @@ class StagedFile:
     def clean_up(self) -> None:
         """Complete a replacement that has begun, and remove the folder; also for a writer that was killed."""
         inode = self.folder / INODE
+        # `publish` has linked the old inode here if it must stay: fill it with the new content, and put it back.
         if inode.exists() and self.target.exists() and not inode.samefile(self.target):
             shutil.copyfile(self.target, inode)
             flush_to_disk(inode)
@@ -131,7 +132,7 @@ def _extended_attributes(path: Path) -> dict[str, bytes]:
 def _is_open(status: os.stat_result) -> bool:
     """Return whether this process has the file open, as with `NamedTemporaryFile`.
 
-    It may then read the new content that way.
+    The script may then read the new content through that descriptor, so the file's inode must stay.
     """
     for descriptor in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError):

@@ -29,9 +29,10 @@ class Override:
         self._offered = self._offer()
 
     def _offer(self) -> Method:
-        """Set and return the method that libraries find in the elastic class.
+        """Install and return the elastic class's method that a library finds, and may wrap, when it patches that class.
 
-        It calls the elastic method, or the replaced plain one if an assigned method is the caller.
+        It normally calls elaswave's override. When the library's patch calls it as "the original", it calls the
+        framework's method instead; otherwise patch and override would call each other for ever.
         """
         replaced = getattr(self._plain, self.name)
 

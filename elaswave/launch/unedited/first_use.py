@@ -89,6 +89,7 @@ def _watch(entry: Entry) -> None:
         """Run an entry class's first method; at the script's first use, make the classes and this object elastic."""
         global _is_undecided
         is_first = _is_undecided and frameworks.LAUNCHED not in sys.modules
+        # The script may have looked up the plain Trainer before the elastic one replaced it.
         is_late = _is_installed() and type(self) is plain and entry in TRAINERS
         _is_undecided = False
         # In `Trainer(model, TrainingArguments())`, the plain Trainer is looked up before the arguments are made.

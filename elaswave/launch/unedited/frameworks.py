@@ -240,6 +240,7 @@ def _replace_classes(name: str) -> None:
     launched = _import_adapter(Adapter(LAUNCHED, internals.ACCELERATE_INTERNALS))
     launched.unedited_script = _name_of_script()
     if name == "accelerate" and not _uses_accelerate:
+        # Only a library has imported accelerate, so don't hide torchrun's variables yet.
         launched.is_hiding_deferred = True
     integration = _import_adapter(ADAPTERS[name])
     for elastic in [getattr(integration, exported) for exported in integration.__all__]:
@@ -328,7 +329,7 @@ def _watch_groups(name: str) -> None:
     default_group = module._get_default_group
 
     def rendezvous(*arguments: Any, **options: Any) -> Any:
-        if is_worker() and this_worker.epoch < 0:
+        if is_worker() and this_worker.epoch < 0:  # a worker that has not joined a job
             _refuse_group_if_elastic()
             _before_process_group()
         return plain_rendezvous(*arguments, **options)
@@ -402,7 +403,7 @@ def _before_process_group() -> None:
 
     A spare exits here, and so does a process whose rank is not agreed yet.
     """
-    if is_spare():  # it has the rank of another process, and such a script has no use for it
+    if is_spare():  # its RANK duplicates a worker's, and a script with its own group can't use spares
         os._exit(0)
     _exit_if_ranks_are_pending()
     script = _name_of_script()

@@ -32,7 +32,7 @@ class Mark(StrEnum):
 
 
 def create() -> None:
-    """Mark this worker's script as unedited, and tell the agent that it keeps its processes so far."""
+    """Note that this worker's script doesn't import elaswave, and tell the agent that it isn't elastic so far."""
     this_worker.is_unedited = True
     caught_refusals.watch()
     if mailbox.post(Topic.MARK, Mark.PLAIN):
@@ -41,7 +41,7 @@ def create() -> None:
 
 def is_plain() -> bool:
     """Return whether this worker's script has used nothing elastic so far."""
-    return OWN_MARK in os.environ and this_worker.epoch < 0
+    return OWN_MARK in os.environ and this_worker.epoch < 0  # the epoch is -1 until the worker joins a job
 
 
 def note_group() -> bool:
@@ -68,6 +68,7 @@ class Marks:
 
     @property
     def _posted(self) -> set[str]:
+        """All that the worker has reported of its script: that it has begun, created a group, or become elastic."""
         return set(self._mailbox.facts(Topic.MARK))
 
     @property
@@ -119,12 +120,14 @@ def have_run_alone(folder: Path) -> bool:
     """Return whether the processes of a run have run without a job, and without a process group."""
     marks = list((folder / FOLDER).glob("*"))
     is_plain_run = bool(marks) and not run_folder.has_begun(folder)
+    # A worker's file has a suffix if it has become elastic, and content if it has created a process group.
     return is_plain_run and not any(mark.suffix == ELASTIC or mark.read_text() for mark in marks)
 
 
 def describe_end(folder: Path) -> str:
     """Return the last line for a run in which no worker has joined a job; empty if that is an error."""
     marks = list((folder / FOLDER).glob("*"))
+    # Each worker of an unedited script has a file, which is empty unless it has created a process group.
     if any(mark.read_text() for mark in marks):
         return "finished"
     return "finished; each process has run the whole script on its own, see docs/unedited.md" if marks else ""

@@ -70,7 +70,7 @@ def _reading_with(read: Callable[[Any, str], str]) -> Callable[[Any, str], str]:
             return read(environment, name)
         if name in RANKS:
             _note_rank_is_read()
-        if name == "RANK" and successor.is_successor():  # it may have the place of any rank
+        if name == "RANK" and successor.is_successor():  # the main worker's replacement, whatever its slot
             return "0"
         if name not in hidden_variables or name in environment:
             return read(environment, name)
@@ -96,7 +96,7 @@ def _note_rank_is_read() -> None:
 def _is_of_script(frame: FrameType) -> bool:
     """Return whether a frame runs the script's own code, which includes a package that was started with `-m`."""
     frame = behind_relays(frame, lambda relay: relay.f_code.co_qualname in LOOKUPS)
-    if frame.f_code.co_qualname == "get_node_local_rank":  # torch's, by which no framework looks for a launcher
+    if frame.f_code.co_qualname == "get_node_local_rank":  # torch's helper; no framework detects torchrun by it
         return True
     module = frame.f_globals.get("__name__", "")
     package = module.partition(".")[0]

@@ -62,7 +62,7 @@ def install() -> None:
 
 
 def _seed_numpy(seed: int, module: str) -> None:
-    sys.modules[module].seed(divmod(seed, 1 << 32))
+    sys.modules[module].seed(divmod(seed, 1 << 32))  # NumPy takes a large seed as 32-bit words
 
 
 def _seed_torch(seed: int, module: str) -> None:
@@ -97,6 +97,7 @@ def compare_data(identity: str) -> None:
     path = folder / FIRST_DATA_FILE
 
     def first() -> Any:
+        """Return the first worker's seed and data identity; publish this worker's if it is the first."""
         if not (arrival.is_late() or path.exists()):
             write_file(path, json.dumps([_own_seed, identity]), overwrites=False)
         return json.loads(path.read_text())
@@ -108,7 +109,7 @@ def compare_data(identity: str) -> None:
 
 
 def follow(saved: Mapping[str, Any]) -> None:
-    """Begin again with the seed that a checkpoint's marks name, if this process has another one.
+    """Restart this process with the seed in a checkpoint's metadata, `saved`, if it has begun with another one.
 
     Call this when the run resumes from that checkpoint, before this worker has joined the job.
     """
@@ -122,7 +123,7 @@ def _begin_again(seed: int, why: str) -> None:
     if folder is None:
         return
     if common_seed() is None and not arrival.is_spare():
-        with suppress(OSError), (folder / TOLD_FILE).open("x"):  # by one worker
+        with suppress(OSError), (folder / TOLD_FILE).open("x"):  # only the worker that creates the file logs
             log.info(why)
     outages.attempt(lambda: write_file(folder / COMMON_SEED_FILE, str(seed), overwrites=False), None)
     if common_seed() not in (None, _own_seed) and mailbox.post(mailbox.Topic.BEGINS_AGAIN, True):

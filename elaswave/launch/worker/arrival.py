@@ -64,16 +64,17 @@ def is_late() -> bool:
 def starts_as_main() -> bool:
     """Return whether this process is the main worker until it has joined its job.
 
-    A successor is; a spare or any other later worker is not.
+    That holds for the initial rank 0 and for a process started to replace it, but not for spares or late workers.
     """
     is_first_rank = os.environ.get("RANK", hidden_variables.get("RANK", "0")) == "0"
     return successor.is_successor() or (is_first_rank and not is_late())
 
 
 def sandbox_if_successor() -> None:
-    """Put the main worker's successor into the write sandbox, before it is told that it is the main worker.
+    """Enter the write sandbox if this process replaces the main worker, so that its setup overwrites no files.
 
-    A supervisor or a shell script starts it outside of the sandbox. Any other process only turns the file history on.
+    That is needed where a supervisor or a shell script has started it, as they don't sandbox it. Any other process only
+    begins to record which files the training changes.
     """
     if successor.is_successor() and _arrived_pid != os.getpid():
         sandbox_if_late()
@@ -110,7 +111,7 @@ def sandbox_if_late() -> None:
     """
     global _arrived_pid
     _arrived_pid = os.getpid()
-    successor.begin_setup(0)
+    successor.begin_setup(0)  # of the script's first training
     _watch_files()
     if is_worker() and not _starts_anew() and is_late():
         folder = first_folder()
@@ -142,6 +143,6 @@ def wait_for_first_step() -> None:
         if deadline.passed():
             problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
             error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
-            exit_with(error)  # the script might catch it, and go on
+            exit_with(error)  # exit directly, as the script might catch an exception and go on
             raise error
         time.sleep(POLL_S)

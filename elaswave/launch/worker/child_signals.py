@@ -41,7 +41,7 @@ def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
     os.set_blocking(descriptor, False)
     previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
     if previous >= 0:
-        signal.set_wakeup_fd(previous)  # of an event loop of the script
+        signal.set_wakeup_fd(previous)  # the script's event loop needs its own descriptor, so put it back
     _register_fork_handler()
     _worker_log = SignalLog(f"/proc/{os.getpid()}/fd/{descriptor}", tuple(numbers))
 
@@ -106,5 +106,6 @@ def _has_reached_worker(number: int) -> bool:
         last_signal_s = os.stat(_worker_log.path).st_mtime
     except OSError:
         return False
+    # The log has one byte for each signal that the worker has received: its number.
     is_new = worker_signals.count(number) > _ignored_counts.get(number, 0)
     return is_new and SYSTEM.wall() - last_signal_s < SAME_SIGNAL_S

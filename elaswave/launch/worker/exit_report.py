@@ -44,7 +44,7 @@ _EXIT_STATUSES = (
 def exit_status_of(error: BaseException) -> int | None:
     """Return the exit status of a worker that ends with `error`; None if the error doesn't decide about a restart."""
     if this_worker.is_replaying and isinstance(error, errors.ConfigError):
-        return bootstrap.EXIT_DIFFERS  # the others have passed this place of the script
+        return bootstrap.EXIT_DIFFERS  # the other workers have run this code without the error
     return next((status for kind, status in _EXIT_STATUSES if isinstance(error, kind)), None)
 
 
@@ -54,7 +54,7 @@ class WorkerStatus:
     epoch: int = -1  # of its view; -1 before any
     computed_step: int = -1  # the last one whose batches it has been through, once its script has left the loop
     has_finished: bool = False  # it has seen the end of the job: only the script's own work is left
-    is_main: bool = False  # when that was last asked
+    is_main: bool = False  # whether it was the main worker when that was last asked
     lacks_gpu: bool = False  # it is a standby from which all GPUs are hidden
     is_catching_up: bool = False  # it is a member without the state
     is_replaying: bool = False  # it replays steps that the others have done
@@ -74,7 +74,7 @@ class WorkerStatus:
 
     @property
     def may_fall_back(self) -> bool:
-        """Whether the script can begin again without losing its work."""
+        """Whether the script can start again as under torchrun, and lose at most `FALLBACK_STEPS_MAX` steps."""
         return self.steps_trained <= FALLBACK_STEPS_MAX and not self.has_earlier_work
 
     @property

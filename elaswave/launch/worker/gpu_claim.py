@@ -37,9 +37,9 @@ class GpuClaim:
         self.is_exclusive = False
         self.seen: list[str] = []
         self.index: int | None = None
-        self._is_visible_fixed = False
+        self._is_visible_fixed = False  # later changes of CUDA_VISIBLE_DEVICES are ignored
         self._fixed_visible: str | None = None
-        self._predecessor_pid = 0
+        self._predecessor_pid = 0  # the process that had this GPU before; 0 for none
         self._wait_for_rank: Callable[[], None] = lambda: None
 
     @property
@@ -47,9 +47,9 @@ class GpuClaim:
         return self._fixed_visible if self._is_visible_fixed else os.environ.get(VISIBLE)
 
     def fix_visible(self) -> None:
-        """Remember which GPUs are visible at this point.
+        """Freeze the present value of `CUDA_VISIBLE_DEVICES`, at a call that would normally start CUDA's driver.
 
-        The driver would start here, and ignore later changes of the variable.
+        The driver reads the variable only at its start, so putting that start off must not make later changes count.
         """
         self._fixed_visible = self._visible
         self._is_visible_fixed = True
@@ -130,7 +130,7 @@ def gpus_of_ranks(visible: str | None, workers: int) -> str:
 
 def _end_with(error: ElasWaveError) -> None:
     """End this worker with an error that the script can't catch; in any other process, raise it."""
-    exit_with(error)  # the script might catch it, and continue on the CPU
+    exit_with(error)  # the script might catch an exception, and continue on the CPU
     raise error
 
 

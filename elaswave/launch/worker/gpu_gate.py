@@ -74,14 +74,14 @@ class Gate:
         }
         self._places = [*replacements]
         self._plain: dict[str, Callable[..., Any]] = {name: getattr(module, name) for module, name in replacements}
-        self._is_open = False  # other modules may have kept a replacement
+        self._is_open = False  # CUDA is initialized: replacements that other modules still hold just call torch
         for (module, name), replacement in replacements.items():
             setattr(module, name, replacement)
         torch.cuda._get_device_properties = self._properties  # torch defines it as it initializes CUDA
 
     @property
     def _shown(self) -> list[Gpu]:
-        """The GPUs that answers are about; none if the driver has to answer."""
+        """The GPUs that torch is told of without starting the driver; empty once the real driver has to answer."""
         if self._is_open or gpu_claim.seen:
             return []
         return gpu_claim.candidates[:1] if gpu_claim.is_exclusive else gpu_claim.candidates
@@ -108,7 +108,7 @@ class Gate:
 
     def _set_index(self, index: int) -> None:
         """Initialize CUDA and select a device, except in a standby that has no GPU yet; replaces `_cuda_setDevice`."""
-        if not this_worker.lacks_gpu:  # which will see only one
+        if not this_worker.lacks_gpu:  # a standby will see only one GPU, so it has nothing to select
             self._plain["_lazy_init"]()
             self._plain["_cuda_setDevice"](index)
 
@@ -118,6 +118,7 @@ class Gate:
         return len(self._shown) or self._plain["_cuda_getDeviceCount"]()
 
     def _count_as_nvml(self) -> int:
+        """Return the number of GPUs that this process sees or will see; ask NVML only if that isn't known."""
         return len(gpu_claim.seen or self._shown) or self._plain["_device_count_nvml"]()
 
 
@@ -141,7 +142,7 @@ def _keep_standby_off_gpus() -> None:
     if install():
         gpu_claim.make_exclusive(0, _wait_for_rank)
     elif sys.modules["torch"].accelerator.current_accelerator() is not None:
-        _wait_for_rank()  # nothing would tell of the first use
+        _wait_for_rank()  # without the patch, the first use of the GPU can't be intercepted
 
 
 def _wait_for_rank() -> None:

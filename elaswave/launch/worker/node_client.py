@@ -62,7 +62,7 @@ class NodeClientCore:
     stop_error: ElasWaveError | None = None  # why this worker must stop; None while it may go on
     on_view: Callable[[View], None] | None = None  # called with every new view
     memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
-    _coming: msg.Coming | None = None  # the newest correction
+    _coming: msg.Coming | None = None  # the newest update of the view's `coming` ranks
 
     @property
     def coming_ranks(self) -> tuple[int, ...]:
@@ -117,7 +117,8 @@ def given_local_rank() -> str:
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
     """Return the rank variables of a spare that takes over `local_rank`; it was started with those of another rank."""
-    is_virtual = GPUS_OF_RANKS in environ and not hidden_variables  # these have the true local rank
+    # With --virtual-local-rank, LOCAL_RANK stays 0, unless the launcher's variables are hidden from a framework.
+    is_virtual = GPUS_OF_RANKS in environ and not hidden_variables
     names = [name for name in ([LOCAL_RANK] if is_virtual else ["LOCAL_RANK", LOCAL_RANK]) if name in environ]
     old_local_rank = int(environ[names[0]]) if names else 0
     changed = dict.fromkeys(names, str(local_rank))
@@ -138,8 +139,8 @@ class NodeClient(NodeClientCore):
         self._stream = stream
         self._life_mutex = life_mutex
         self._inbox: collections.deque[msg.Message] = collections.deque()
-        self._pulse = msg.Pulse()
-        self._holders: msg.Holders | None = None
+        self._pulse = msg.Pulse()  # the progress that the next heartbeat reports
+        self._holders: msg.Holders | None = None  # the last report of which workers have the state
         self._is_standing_by = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
@@ -326,13 +327,15 @@ class NodeClient(NodeClientCore):
         return self.view
 
     def report_progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
-        """Report the point that this worker has reached. After `patience_s` there it counts as hung; 0: never."""
-        points = self._pulse.points + 1
+        """Report this worker's step and stage; if it stays there for `patience_s` (unless 0), it counts as hung."""
+        points = self._pulse.points + 1  # a counter, by whose change the node sees progress
         this_worker.step = step
         self._stack_sent_at.clear()
         has_rested = self._pulse.stage == msg.RESTS
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
-        if has_rested or stage == msg.RESTS:  # at a stop, the node lets a resting worker go without a checkpoint
+        # RESTS means "not in a training". The node must learn of such a change before the next heartbeat, as it stops a
+        # resting worker without a checkpoint.
+        if has_rested or stage == msg.RESTS:
             self._send(self._pulse)
 
     def report_waiting(self, waits: bool) -> None:
@@ -369,7 +372,10 @@ class NodeClient(NodeClientCore):
         self._send(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess, stack=stack))
 
     def depart(self, *, replace: bool = False) -> None:
-        """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""
+        """Tell the node that this worker leaves as planned, so that the next view drops it without interrupting others.
+
+        With `replace`, a spare takes over its rank in that same view.
+        """
         self._send(msg.Depart(replace=replace))
 
     def refuse_successor(self) -> None:
@@ -425,6 +431,7 @@ class NodeClient(NodeClientCore):
         stacks_due = Deadline(STACKS_EVERY_S)
         while not self._stopping.wait(interval_s):
             if stacks_due.passed():
+                # A worker without progress since the last check may hang, so its stacks are published.
                 stacks.publish(self._pulse.points == points and self._pulse.patience_s > 0)
                 points = self._pulse.points
                 stacks_due = Deadline(STACKS_EVERY_S)

@@ -106,7 +106,7 @@ def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
     """
     replaced_handlers = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
-        return replaced_handlers.clear
+        return replaced_handlers.clear  # a no-op: only the main thread can set signal handlers
 
     outlast_terminal()
     notice = Notice()

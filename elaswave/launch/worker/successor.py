@@ -97,10 +97,13 @@ def begin_setup(training_index: int) -> None:
 
 
 def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
-    """Note that somebody asks whether this is the main worker, and return the answer.
+    """Answer the question "is this the main worker?", and note if the script asks it in its setup.
 
-    `is_main` is the answer for the job. A script that is told "yes" in its setup makes this worker need a successor.
-    A replay has no main worker. But its first step may have a part of the setup, such as a callback that opens a log.
+    A script that is told "yes" before its first batch may open logs or trackers. If this worker fails, it then needs a
+    successor: a new process that runs the setup as the main worker, too.
+
+    `is_main` is the job's answer. It is False in a replay, but a process that runs the setup as the main worker still
+    gets "yes" until that setup is over. `is_of_script` skips the check of who is asking.
     """
     this_worker.is_main = is_main
     if not setup.is_running or not (is_of_script or is_script_asking()):
@@ -198,5 +201,5 @@ def variables_after(worker_mailbox: Mailbox, variables: Mapping[str, str]) -> di
     """
     if (runs := worker_mailbox.newest(Topic.SUCCESSOR)) is not None:
         return {ATTEMPT: "1", TRACKER_RUNS: json.dumps(runs)}
-    attempt = int(variables.get(ATTEMPT, ATTEMPTS_MAX))
+    attempt = int(variables.get(ATTEMPT, ATTEMPTS_MAX))  # an ordinary worker has no attempts left
     return {**variables, ATTEMPT: str(attempt + 1)} if attempt < ATTEMPTS_MAX else {}

@@ -85,7 +85,7 @@ class Probe:
         self._course = course
         self._plan = plan
         self._torch = torch
-        self._series_count = 0
+        self._series_count = 0  # how many optimizers, or parts of one, were seen
         # By optimizer and first parameter: DeepSpeed calls one optimizer for each part of its parameters.
         self._last_calls = weakref.WeakKeyDictionary[Any, dict[int, _Call]]()
 
@@ -173,6 +173,7 @@ def install(words: Sequence[str]) -> None:
     """
     if PLAN_VARIABLE not in os.environ:
         return
+    # torchrun's own process only needs the sandbox, which its workers inherit.
     if tuple(words[:2]) == AGENT:
         trial_files.enter_sandbox()
         return

@@ -87,6 +87,7 @@ def read_milestones(folder: Path) -> list[Milestone]:
 
 def other_host(event: str, arguments: tuple[Any, ...]) -> str:
     """Return the host that an audit event is about to reach, unless that is this machine."""
+    # The arguments are (connection, data) for "http.client.send", and (socket, address) for "socket.connect".
     host = arguments[0].host if event == "http.client.send" else ""
     if event == "socket.connect" and isinstance(arguments[1], tuple):
         host = arguments[1][0]
@@ -101,13 +102,13 @@ class Course:
 
     def __init__(self, plan: TrialPlan) -> None:
         self._plan = plan
-        self._is_reporter = plan.seeks_checkpoint and os.environ.get("RANK") == "0"
+        self._is_reporter = plan.seeks_checkpoint and os.environ.get("RANK") == "0"  # it watches for checkpoints
         self._watch: CheckpointWatch | None = None
         self._first_saved: int | None = None  # updates before the first checkpoint
-        self._pauses_s = iter(PAUSES_S)
+        self._pauses_s = iter(PAUSES_S)  # after a kill, one pause in each step lets the replacement join
         self._paused_step = 0
-        self._is_guarded = False
-        self._stopping = threading.local()
+        self._is_guarded = False  # the audit hook that prevents uploads is installed
+        self._stopping = threading.local()  # has an attribute in a thread that is within `_stop`
 
     def _observe(self, updates: int) -> None:
         """Record for `elaswave doctor` each new checkpoint of the script, and the lines that the trial won't reach.
@@ -124,7 +125,10 @@ class Course:
             self._record(Reached.LINES, "\n".join(trial_place.lines_ahead()))
 
     def before_update(self, updates: int) -> None:
-        """Wait until the next update may begin, which may be never; the optimizer has done `updates` so far."""
+        """Let the next optimizer update begin, or block for good if the trial ends here, after `updates` updates.
+
+        A trial ends after `STEPS` updates. One that looks for a checkpoint goes on until `STEPS` after the first save.
+        """
         if self._is_reporter:
             self._observe(updates)
         if self._plan.kill is not None and this_worker.epoch >= 0:
@@ -169,6 +173,7 @@ class Course:
         training_thread = threading.get_native_id()  # no thread of a fork has this id
 
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+            """Stop the worker at an audit event that follows the training loop, or that reaches another host."""
             if not event.startswith(EFFECTS) or vars(self._stopping):
                 return
             if threading.get_native_id() == training_thread and (this_worker.has_finished or not loop.is_running()):
@@ -181,7 +186,7 @@ class Course:
 
     def _stop(self, where: Reached, text: str = "") -> None:
         """Record where the trial ends for this worker, and block until `elaswave doctor` ends the process."""
-        self._stopping.at = where  # to record it is an audit event, too
+        self._stopping.at = where  # turns the audit hook off in this thread, as `_record` opens a file
         self._record(where, text)
         time.sleep(self._plan.timeout_s)  # `doctor` ends this process
         os._exit(1)

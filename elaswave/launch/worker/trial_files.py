@@ -17,7 +17,7 @@ HEADER_BYTES = 512
 
 
 def enter_sandbox() -> None:
-    """Enter the sandbox that the environment names. A fork is still in that of its server."""
+    """Enter the write sandbox that the environment names, in place of any inherited from the fork server."""
     compiled = library.load(library.SEAL)
     assert compiled is not None
     compiled.elaswave_seal(os.fsencode(os.environ[FOLDER_VARIABLE]))
@@ -58,4 +58,5 @@ class CheckpointWatch:
 
 
 def _stand_ins(sandbox: Mapping[str, str]) -> Path:
+    """Return the folder that receives a write sandbox's redirected files, given its environment variables."""
     return Path(sandbox[FOLDER_VARIABLE], "stand-ins")

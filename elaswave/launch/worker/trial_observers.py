@@ -75,8 +75,8 @@ def read_observations(folder: Path) -> list[Observation]:
 class Recorder:
     def __init__(self, folder: str) -> None:
         self._folder = folder
-        self._rank = int(os.environ.get("RANK", "0"))  # an elastic framework hides it later
-        self.has_trainer = False  # which has an Accelerator of its own
+        self._rank = int(os.environ.get("RANK", "0"))  # read now, as an elastic framework hides RANK later
+        self.has_trainer = False  # a Trainer runs, so the calls of its own Accelerator are not recorded
 
     def record(self, subject: Subject, name: str, value: Any, **details: Any) -> None:
         """Append a number that the script's framework has shown to this process's file, for `elaswave doctor`.
@@ -129,7 +129,8 @@ class LightningObserver:
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
-        self._subjects = dict[str, Subject]()  # by name: `callback_metrics` keeps those of both loops
+        # Whether each metric is of the training or of the validation: `callback_metrics` mixes both.
+        self._subjects = dict[str, Subject]()
         self._first_step: int | None = None
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
@@ -137,6 +138,7 @@ class LightningObserver:
         self._recorder.record(Subject.PLANNED_UPDATES, "estimated_stepping_batches", trainer.estimated_stepping_batches)
 
     def on_before_optimizer_step(self, trainer: Any, module: Any, optimizer: Any) -> None:
+        """Record the logged training metrics under the number of the update that is about to be made."""
         is_sample = trainer.accumulate_grad_batches > 1  # Lightning shows the last batch's values
         self._record(Subject.LOSS, trainer, step=self._updates(trainer) + 1, is_sample=is_sample)
 

@@ -42,7 +42,7 @@ class Loop:
 def mark_calls() -> None:
     """Mark the calls that are running, so that `lines_ahead` recognizes them later.
 
-    References to their frames would keep a step's tensors alive.
+    The mark is a trace function that does nothing, as references to the frames would keep a step's tensors alive.
     """
     TRIAL_PLACE.check()
     for frame in _stack():
@@ -126,7 +126,7 @@ def _tree_of(file: str) -> ast.Module:
 def _stack() -> list[FrameType]:
     """List the frames from the script's first one inwards. A forked worker has its agent's frames above that."""
     frames = []
-    frame: FrameType | None = sys._getframe(2)
+    frame: FrameType | None = sys._getframe(2)  # skips this function and its caller
     while frame is not None:
         frames.append(frame)
         is_first = frame.f_code.co_name == "<module>" and package_of(frame) == "__main__"
@@ -135,4 +135,4 @@ def _stack() -> list[FrameType]:
 
 
 def _mark(*_: object) -> None:
-    """Do nothing; Python calls this only under a debugger."""
+    """Do nothing: as a frame's `f_trace`, this function only tags the frame. Python calls it only under a debugger."""

@@ -95,7 +95,7 @@ def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]
 
 def _fork() -> int:
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, which were looked at
+        warnings.simplefilter("ignore", DeprecationWarning)  # about threads, which `_why_no_copy` has checked
         return os.fork()
 
 
@@ -137,7 +137,8 @@ def _shared_memory() -> list[tuple[int, int]]:
     ranges = list[tuple[int, int]]()
     for line in Path("/proc/self/maps").read_text().splitlines():
         addresses, permissions, *_ = line.split()
-        if permissions == "rw-s" and write_sandbox.original_of(line) is None:  # a stand-in gives way to the real file
+        # Mapped files of the write sandbox don't count: the worker remaps them to the real files.
+        if permissions == "rw-s" and write_sandbox.original_of(line) is None:
             start, stop = (int(address, 16) for address in addresses.split("-"))
             ranges.append((start, stop - start))
     return ranges
@@ -185,7 +186,7 @@ def _be_adopted(agent_connection: socket.socket) -> None:
     """
     agent = int(os.environ[bootstrap.PARENT_PID])
     deadline = Deadline(ADOPTION_S)
-    send_message(agent_connection, {})
+    send_message(agent_connection, {})  # tells the agent that this fork is ready
     request, (stdout, stderr) = receive_message(agent_connection)
     if _fork():
         os._exit(0)

@@ -36,7 +36,7 @@ def open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
     for descriptor in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:
         try:
             yield descriptor, os.fstat(descriptor)
-        except OSError:  # that of the listing
+        except OSError:  # the descriptor that `listdir` itself used is closed by now
             continue
 
 
@@ -47,6 +47,7 @@ def replace_descriptor(descriptor: int, other: int) -> None:
 
 
 def _flags(descriptor: int) -> int:
+    """Return a descriptor's access mode and append flag, with which its file can be opened again."""
     return fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
 
 
@@ -69,7 +70,8 @@ def _flush(descriptors: Collection[int], *, is_text_asked: bool = False) -> set[
     files = _python_files(descriptors)
     unknown = {*descriptors} - {file.fileno() for file in files} - _diverted
     if is_text_asked and any(_flags(descriptor) == os.O_WRONLY for descriptor in unknown) and gc.get_freeze_count():
-        gc.unfreeze()  # frozen objects are in no list; for good, as to freeze again would hide all newer ones, too
+        # The search can't see frozen objects. They stay unfrozen, as freezing again would hide all newer ones, too.
+        gc.unfreeze()
         files = _python_files(descriptors)
     for file in files:
         with contextlib.suppress(OSError):
@@ -137,6 +139,7 @@ class _OpenStandIn:
         header = _header(self.content)
         real_header = _header(self.path)
         is_database = header.startswith(SQLITE_MAGIC) and real_header.startswith(SQLITE_MAGIC)
+        # SQLite drops its cache when it finds another version in the header, so it can go on in the real file.
         if is_database and header[SQLITE_VERSION] != real_header[SQLITE_VERSION]:
             return True
         return filecmp.cmp(self.content, self.path, shallow=False)
@@ -247,6 +250,6 @@ def move_to_ends() -> None:
         return bool(appends) or os.lseek(descriptor, 0, os.SEEK_CUR) >= os.fstat(descriptor).st_size
 
     paths = _open_logs(is_at_end)
-    _flush(paths)  # such as a header, which belongs where the lost worker has written the same
+    _flush(paths)  # first, so that a buffered header overwrites the failed worker's identical one
     for descriptor in paths:
         os.lseek(descriptor, 0, os.SEEK_END)

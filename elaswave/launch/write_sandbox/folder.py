@@ -57,7 +57,8 @@ def compiler_caches(environ: Mapping[str, str]) -> list[str]:
         "CUDA_CACHE_PATH": f"{home}/.nv",
     }
     folders = (os.path.realpath(environ.get(name) or default) for name, default in defaults.items())
-    return [f"{folder}/" for folder in folders if not Path.cwd().is_relative_to(folder)]  # that would hold results, too
+    # A folder that contains the working directory stays protected, as it would hold the script's results, too.
+    return [f"{folder}/" for folder in folders if not Path.cwd().is_relative_to(folder)]
 
 
 def _temporary_folder() -> str:
@@ -168,7 +169,7 @@ class SandboxFolder:
         with outside_of_sandbox():
             shutil.rmtree(self.path / "created", ignore_errors=True)
             if may_create:
-                (self.path / "created").mkdir()
+                (self.path / "created").mkdir()  # the sandbox's library creates real files only if this folder exists
             self._list_writable(job_paths)  # the script may have chosen other caches
         self._replay_began_ns = (self.path / "writable").stat().st_mtime_ns
 
@@ -177,13 +178,14 @@ class SandboxFolder:
 
         A replay may save a thousand checkpoints.
         """
+        # The sandbox's library creates this file when it adds a file to the sandbox.
         if not os.path.lexists(grown := self.path / "grown"):
             return
         with outside_of_sandbox():
             grown.unlink()
             newest_first = sorted(self._written_in_replay(_files_in(self.path / "stand-ins")), reverse=True)
             kept_bytes = 0
-            for count, (_, size, path) in enumerate(newest_first[1:], 2):
+            for count, (_, size, path) in enumerate(newest_first[1:], 2):  # the newest file always stays
                 kept_bytes += size
                 if kept_bytes > KEPT_BYTES_MAX or count > KEPT_FILES_MAX:
                     path.unlink(missing_ok=True)
@@ -203,7 +205,7 @@ class SandboxFolder:
 
     def temporary_files(self) -> Iterator[Path]:
         """Yield the temporary files that the sandbox's processes have made, also those in their temporary folders."""
-        for mark in (self.path / "private").iterdir():
+        for mark in (self.path / "private").iterdir():  # a symlink for each temporary file or folder
             path = mark.readlink()
             yield from [path] if path.is_file() else _files_in(path)
 

@@ -50,10 +50,10 @@ class FileHistory:
 
     def __init__(self) -> None:
         self._folder: Path | None = None
-        self._unnoted = list[str]()
+        self._unnoted = list[str]()  # prefixes of the paths whose changes are not recorded
         self._num_begun = 0
         self._is_in_setup = True
-        self._has_past = True
+        self._has_past = True  # in the sandbox, this process sees files as they were before the training
 
     @property
     def is_on(self) -> bool:
@@ -80,7 +80,7 @@ class FileHistory:
         process.watch_safetensors()
 
     def leave_out(self, starts: Sequence[str]) -> None:
-        """Let every process see the paths with these beginnings as they are."""
+        """Exclude the paths with these prefixes from the history, so that every process sees their present content."""
         if self.is_on:
             resolved = (
                 os.path.join(Path(os.path.dirname(start)).resolve(), os.path.basename(start)) for start in starts
@@ -151,11 +151,12 @@ def _recorded_paths(record: Path) -> Iterator[str]:
     for root in (record / "old", record / "new"):
         for folder, _, names in os.walk(root):
             for name in names:
+                # The history stores each name as `=name=`, which no glob of a script matches.
                 yield "".join(f"/{part[1:-1]}" for part in Path(folder, name).relative_to(root).parts)
 
 
 def _publish(folder: Path, reads: bytes) -> None:
-    """Store `reads`, the filter of the files that a setup has read, by its digest: equal ones share a file."""
+    """Store `reads`, a Bloom filter of the files that a setup has read, named by its digest to avoid duplicates."""
     folder.mkdir(parents=True, exist_ok=True)
     write_file(folder / hashlib.sha256(reads).hexdigest()[:16], lambda path: path.write_bytes(reads))
 

@@ -93,10 +93,10 @@ def begin(job_paths: Sequence[str], began_file: Path | None = None, timeout_s: f
 
 
 def tighten(job_paths: Sequence[str], *, may_create: bool = False) -> None:
-    """Tighten the write sandbox for repeated steps: the script creates no files either, and open ones stay as they are.
+    """Tighten the write sandbox before each replayed step: new files and writes to open logs are redirected, too.
 
-    The script would write untrained weights under names that the others have removed since. Call this before each step.
-    With `may_create` it may still create files, as the main worker's setup is not over yet.
+    Otherwise the script would save untrained weights under names that the other workers have removed since. With
+    `may_create` it may still create real files, as the main worker's setup is not over yet.
     """
     global _may_create_in_replay
     if not _is_sandboxed:

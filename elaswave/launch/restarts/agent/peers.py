@@ -35,6 +35,7 @@ class NoPeers:
         return self._nodes
 
     def variables(self, nodes: Nodes, _local_rank: int) -> dict[str, str]:
+        """Return the environment variables that change at a restart: on a single node, only the group's port."""
         return {"MASTER_PORT": str(nodes[self.node_id].port)}
 
     def finish(self) -> None:
@@ -57,7 +58,7 @@ class Peers:
         self._announced: Announcement | None = None
         self._is_member = False
         self._read_view: View | None = None
-        self._nodes: Nodes = {}  # of that view
+        self._nodes: Nodes = {}  # the announcements in `_read_view`, cached
 
     def announce(self, announcement: Announcement) -> None:
         """Publish this node's state in the restart of all processes to the other nodes, if it has changed."""
@@ -74,7 +75,7 @@ class Peers:
                 self._read_view = view
                 self._nodes = announcements_in(view)
             return self._nodes
-        if self._is_member:  # the others have gone on without it, and take it back as a new one
+        if self._is_member:  # this node was dropped from the job, and can rejoin only under a new id
             self.node_id = secrets.token_hex(6)
             self._announced = None
             self._is_member = False

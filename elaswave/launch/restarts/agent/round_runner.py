@@ -68,11 +68,11 @@ class RoundRunner:
         self._history = RestartHistory()
         self._steps = ScriptSteps(ranks, script)
         self._has_restarted = False
-        self._was_refused = False  # by an elastic class, so that the script has begun again as it is
+        self._was_refused = False  # the script can't be elastic, and now runs as under torchrun
         self.probation = Probation(ranks)
         self._has_failed_probation = False
         self._is_founder = ranks.service.view is None  # a later node can't know how far the job has come
-        self._may_found_job = False  # in place of the one that has failed, until the script begins as under torchrun
+        self._may_found_job = False  # during a fallback, this node may create a job to replace the failed one
         self._may_fall_back = is_switched_on(FALLBACK, os.environ) or bool(os.environ.get(OWN_PROCESSES))
         self._expectations_renewed_s = SYSTEM.monotonic()
 
@@ -92,8 +92,8 @@ class RoundRunner:
         self._freeze_deadline: Deadline | None = None
         self._restart_cause = ""
         self._has_deferred_error = False  # the last poll saw an error, and waits for a kill that may be its cause
-        self._loss_report: ExitReport | None = None  # of the loss that this node has announced
-        self._snapshots_read = set[str]()  # by the round before
+        self._loss_report: ExitReport | None = None  # of the failure that this node has announced
+        self._snapshots_read = set[str]()  # the script's checkpoint files that the previous round has read
         self._restart_message = ""  # to show as soon as all have begun again
 
     def _first_announcement(self) -> Announcement:
@@ -217,6 +217,7 @@ class RoundRunner:
         report, path = failure
         agent_log.warning("the job has failed in its first steps; see %s. %s", short_path(path), AGAIN)
         self._has_failed_probation = True
+        # If the same error comes once more without elaswave, it is the script's own, and ends the job.
         self._history = RestartHistory(error_kind=error_kind_of(report.error), same_errors=SAME_ERRORS_MAX - 1)
         self._fall_back()
         return True
@@ -224,7 +225,7 @@ class RoundRunner:
     def _fall_back(self) -> None:
         """Note that the script runs as under torchrun from here on, and count its starts anew."""
         self._was_refused = True
-        self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
+        self._announce(replace(self._announcement, round=0))  # the script sees a restart count of 0
         self._on_fallback()
 
     # -- a round that runs -------------------------------------------------------------------------------------
@@ -443,7 +444,7 @@ class RoundRunner:
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and not self._stop_deadline.passed():
             self._signal_savers()
-            self._learn_records(self._peers.nodes())  # of a node that leaves
+            self._learn_records(self._peers.nodes())  # now, as a node that is leaving may soon be gone
             return
         self._kill_processes()
         nodes = self._peers.nodes()
@@ -537,7 +538,7 @@ class RoundRunner:
             self._ranks.reactivate(rank)
             rank.successor_variables = {}
             rank.environment |= variables | self._peers.variables(nodes, rank.local_rank)
-            rank.restart_count = self._announcement.round - 1  # its start counts one more
+            rank.restart_count = self._announcement.round - 1  # `LocalRanks.restart` adds 1
             rank.restart_at_s = self._began_s
             if not delay_s:
                 self._ranks.restart(rank)
@@ -604,7 +605,7 @@ class RoundRunner:
         self._announce(replace(self._announcement, phase=RoundPhase.LEAVING))
         if self._steps.why_stopped:
             self._kill_processes()
-        if self._is_round_running:  # otherwise they have got a signal
+        if self._is_round_running:  # between rounds, the processes have been signalled already
             self._signal_processes(number)
         for rank in self._savers:
             rank.process.send_signal(number)

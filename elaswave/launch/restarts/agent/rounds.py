@@ -111,7 +111,7 @@ def is_ended_elsewhere(running: Announcement, nodes: Nodes) -> bool:
 def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
     """Return the announcement of a node that is ready, updated to the newest round and the present nodes."""
     newest = max((node.round for node in nodes.values()), default=0)
-    if newest > waiting.round:  # its loss is of an earlier round than the one before that
+    if newest > waiting.round:  # this node has missed a restart, so its failure is out of date
         waiting = replace(waiting, round=newest, loss=None, has_progressed=False)
     return replace(waiting, nodes_seen=digest_of(nodes))
 
@@ -126,9 +126,10 @@ def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
 
 
 def carries_record(node_id: str, old_nodes: Nodes, nodes: Nodes) -> bool:
-    """Return whether a node announces the resume record.
+    """Return whether a node is one of the few that send the record of the script's checkpoints to the others.
 
-    The first `RECORD_CARRIERS` nodes that are left of the round before do so, beginning with that of rank 0.
+    These are the first `RECORD_CARRIERS` survivors of `old_nodes`, the nodes before the restart, in the order of their
+    ranks. If none has survived, they are the first of the present `nodes`.
     """
     left = [old_id for old_id in old_nodes if old_id in nodes] or list(nodes)
     return node_id in left[:RECORD_CARRIERS]

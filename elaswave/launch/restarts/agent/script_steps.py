@@ -35,7 +35,8 @@ class ScriptSteps:
         self._ranks = ranks
         self._script = script
         self._board = script.board
-        self._step_recorder: Recorder | None = None  # a file of its own, of which displays read only samples
+        # Step events get a file of their own, as displays read only samples of them.
+        self._step_recorder: Recorder | None = None
         self._reset(self._board.record_at_start(), "")
 
     def _reset(self, record: ResumeRecord, cause: str) -> None:
@@ -47,9 +48,9 @@ class ScriptSteps:
         self._is_running = True
         self._has_told_start = False
         self._has_told_stop = False
-        self._told_step: tuple[int, int] | None = None  # with the step of the checkpoint
+        self._told_step: tuple[int, int] | None = None  # (step, checkpoint's step) of the last step event
         self._next_step_event = Deadline(0.0)
-        self._shared: ResumeRecord | None = None
+        self._shared: ResumeRecord | None = None  # the record that the other nodes were last sent
         self._next_sharing = Deadline(0.0)
 
     def begin(self, cause: str) -> None:
@@ -153,6 +154,7 @@ class ScriptSteps:
         ranks = list(self._ranks)
         if self._has_told_start or any(rank.restart_at_s is not None for rank in ranks):
             return
+        # The script is known not to be elastic once it has taken a step outside a job, or created a process group.
         if not (self.record.initial or self._board.steps()[0] or ranks[0].process.marks.creates_group):
             return
         self._has_told_start = True

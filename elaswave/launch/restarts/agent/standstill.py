@@ -38,6 +38,7 @@ class Sample:
     is_running: bool  # its main thread wants a processor, or waits for a disk
 
     def is_busy_since(self, before: "Sample", interval_s: float) -> bool:
+        """Return whether the process runs now, or has used notable CPU time or I/O since the sample `before`."""
         has_computed = abs(self.cpu_s - before.cpu_s) >= BUSY_SHARE * interval_s
         return self.is_running or has_computed or abs(self.io_bytes - before.io_bytes) >= BUSY_BYTES_PER_S * interval_s
 
@@ -67,6 +68,7 @@ class StallMeter:
     def add(self, now: float, samples: Mapping[int, Sample]) -> Stall | None:
         """Take new samples of the living processes, by rank, and return the stall that they show, if any."""
         counts = _counts(samples)
+        # A process that has begun no collective yet is still starting, which counts as progress.
         if counts != _counts(self._samples) or not counts or not all(counts.values()):
             self._longest_pause_s = max(self._longest_pause_s, now - self.progressed_at)
             self.progressed_at = now
@@ -167,8 +169,8 @@ class HangWatch:
         self._round_number = round_number
         self._meter = StallMeter(service.timeouts, SYSTEM.monotonic())
         self._stall: Stall | None = None
-        self._first: Position | None = None  # of the hang that was reported last, while it lasts
-        self._others_save = Deadline(0.0)
+        self._first: Position | None = None  # where the process furthest behind is, during a reported hang
+        self._others_save = Deadline(0.0)  # until then, other nodes may still be saving their stacks
 
     def stall(self, pids: Mapping[int, int]) -> Stall | None:
         """Sample the processes if that is due, and return the stall to announce, if any. `pids` are by rank."""

@@ -89,9 +89,11 @@ def count_of(pid: int) -> int:
 
 def stacks_of(pid: int) -> str:
     """Return the stacks of a worker that begins no collectives. The agent calls this."""
+    # An old record means that the worker's thread can't run, as some call holds the interpreter lock.
     return stacks.read(pid, SYSTEM.monotonic() - _record_of(pid)[1] >= SILENT_S)
 
 
 def _record_of(pid: int) -> tuple[int, float]:
+    """Return a worker's published count of collectives, and the monotonic time of that count; zeros if none."""
     record = processes.read_memory_file(pid, _FILE)
     return _RECORD.unpack(record) if record else (0, 0.0)

@@ -49,6 +49,7 @@ def watch() -> None:
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
         """Post the digest of a file that is opened for reading, if the previous start wrote it (audit hook)."""
+        # The arguments of an "open" event are the path (or a descriptor), the mode and the flags.
         if event != "open" or arguments[2] & os.O_ACCMODE != os.O_RDONLY or isinstance(arguments[0], int):
             return
         with contextlib.suppress(OSError, ValueError):

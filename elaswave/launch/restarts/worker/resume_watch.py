@@ -47,15 +47,15 @@ class ResumeWatch:
         self._is_checked = is_checked
         self._record = board.record_at_start()
         self._steps_taken = 0
-        self._optimizer: Callable[[], Optimizer | None] = lambda: None
+        self._optimizer: Callable[[], Optimizer | None] = lambda: None  # a weak reference, once `follow` is called
         self._parameters: list[weakref.ref[torch.Tensor]] = []
         self._remove_hook: Callable[[], None] = lambda: None
         self._training_thread = threading.get_ident()
-        self._before_step: Fingerprint | None = None  # until there is a verdict
-        self._first_step_t = 0.0
+        self._before_step: Fingerprint | None = None  # taken before each step until it is known if the script resumed
+        self._first_step_t = 0.0  # the wall time at the end of the first step
         self._state_dict_at = -1  # steps taken at the last `optimizer.state_dict()`
         self._has_save_failed = False
-        self._kept: dict[Path, Path] = {}  # by a file that was replaced before the first step, its earlier content
+        self._kept: dict[Path, Path] = {}  # the backup of each file that was replaced before the first step
 
     def _post(self, record: ResumeRecord) -> None:
         """Make `record` the present record of steps and checkpoints, and publish it for the agent."""
@@ -181,6 +181,8 @@ class ResumeWatch:
         """Keep the content of a file that is about to be replaced, until it is known that the script has resumed.
 
         A script may save before its first step, and so replace its checkpoint by its initial weights.
+
+        `is_overwritten` means that the file is rewritten in place, so that a hard link is no backup.
         """
         record = self._record
         if record.is_training or not record.checkpoints or not self._is_checked:
@@ -198,7 +200,7 @@ class ResumeWatch:
     def _restore_kept(self) -> None:
         """Put back the files that the script has replaced before it turned out not to have loaded its checkpoint."""
         for target, kept in self._kept.items():
-            file = StagedFile(target, hidden_beside(target, "0", "partial"))
+            file = StagedFile(target, hidden_beside(target, "0", "partial"))  # rank 0's staging folder
             file.publish(kept.replace(file.prepare(target.name)))
             file.clean_up()
 

@@ -75,6 +75,7 @@ class Saver:
         if (target := target_of(path)) is None:
             return False
         is_only_writer = os.getpid() == self._pid and all(busy != str(target) for busy, _ in self._running)
+        # With a fixed name, the next save cleans up after a killed one; concurrent saves need different names.
         key = str(self._rank) if is_only_writer else secrets.token_hex()
         file = StagedFile(target, hidden_beside(target, key, "partial"))
         with self._posted((str(target), str(file.folder))), contextlib.ExitStack() as stack:

@@ -37,10 +37,10 @@ class StepCounter:
         self._watch = watch
         self._pid = os.getpid()
         self._count = 0
-        self._followed: Call | None = None
+        self._followed: Call | None = None  # the ids of the optimizer whose steps count, and of its first parameter
         self._optimizer: Callable[[], Optimizer | None] = lambda: None  # weak: the script may free its memory
-        self._running: Call | None = None  # that counts when it ends
-        self._other_calls = Counter[Call]()  # since the last step
+        self._running: Call | None = None  # the `step()` call in progress, if it is to be counted
+        self._other_calls = Counter[Call]()  # calls of other optimizers since the last counted step
         self._has_failed = False
 
     def install(self) -> None:
@@ -96,6 +96,7 @@ class StepCounter:
             self._optimizer = weakref.ref(optimizer)
             if self._watch is not None:
                 self._watch.follow(optimizer, self._as_hook)
+        # An optimizer that has just replaced the followed one also gets its uncounted calls credited.
         self._count += self._other_calls.get(call, 1)
         self._other_calls.clear()
         now = SYSTEM.wall()
