@@ -40,6 +40,7 @@ class Patches(nn.Module):
         self.dropout = KeyedDropout(config.dropout, layer=0, site=0)
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:  # (batch, side * side) -> (batch, patches, width)
+        """Cut each image into square patches, scale the grey values to -0.5..0.5, and embed each patch."""
         size = self.patch
         count = self.side // self.patch
         rows = pixels.view(-1, count, size, count, size).transpose(2, 3).reshape(-1, count**2, size**2)
@@ -109,6 +110,7 @@ class Mixer(_Classifier):
     shape = staticmethod(shapes.mixer)
 
     def _layer(self, position: int) -> nn.Module:
+        """Build the layer at `position`: the patch embedding first, the pooling head last, mixing blocks in between."""
         ends = {0: Patches, self._config.layers + 1: Pool}
         return ends[position](self._config) if position in ends else Mixing(self._config, position)
 
@@ -134,6 +136,7 @@ class BinaryLinear(StreamUser):
         self.field = nn.Parameter(torch.randn(inner, outer))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, in) -> (batch, out)
+        """Sample the outputs of the random binary weights; in evaluation, use the signs of their fields as weights."""
         if not self.training or self.streams is None:
             return x @ self.field.sign() / math.sqrt(self.field.shape[0])
         if not isinstance(self.streams, Streams):
@@ -208,9 +211,9 @@ class Digits:
         package = find_spec("sklearn")
         if package is None or package.origin is None:
             raise ConfigError("data.source", "digits", "needs scikit-learn (pip install scikit-learn)")
-        # its file: to import the package takes every worker longer than to start, and much more memory
+        # Read the file directly, as importing scikit-learn would cost every worker much time and memory.
         rows = np.loadtxt(Path(package.origin).parent / "datasets/data/digits.csv.gz", np.int64, delimiter=",")
-        rows[:, :PIXELS] *= (config.model.vocabulary - 1) // _WHITEST
+        rows[:, :PIXELS] *= (config.model.vocabulary - 1) // _WHITEST  # stretches 0..16 to the model's grey values
         self._rows = torch.from_numpy(rows)
 
     def __len__(self) -> int:
@@ -243,7 +246,7 @@ class PermutedDigits(Digits):
         super().__init__(config)
         key = mix(mix(config.training.seed) ^ number)
         order = [permute(pixel, PIXELS, key) for pixel in range(PIXELS)]
-        self._rows = self._rows[:, [*order, PIXELS]]
+        self._rows = self._rows[:, [*order, PIXELS]]  # the label stays in the last column
 
 
 class Clusters(Digits):

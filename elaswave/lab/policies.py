@@ -169,12 +169,13 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
     if not choices:
         raise ConfigError("parallelism.stages", depth, f"the model does not fit {len(view.members)} workers")
     shares = [_shares(profile.costs, [templates[size] for size in sizes], config.micro_batches) for sizes in choices]
-    best = min(range(len(choices)), key=lambda i: shares[i][0])
+    best = min(range(len(choices)), key=lambda i: shares[i][0])  # the choice whose step ends first
     pipelines = []
     first = 0
     for size in choices[best]:
         pipelines.append((tuple(range(first, first + size)), templates[size]))
         first += size
+    # Shorter pipelines are aligned at their last stage.
     deepest = max(choices[best])
     stages = [
         [members[stage - deepest] for members, _ in pipelines if stage >= deepest - len(members)]

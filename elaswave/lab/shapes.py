@@ -23,6 +23,7 @@ def mixer(config: Model) -> Profile:
     width = config.width
     patch = config.patch**2
     patches = config.sequence_length // config.patch**2
+    # A block has two norms and two MLPs: over patches (hidden size 2 * patches), and over channels (4 * width).
     mixing = 4 * width * patches**2 + 8 * patches * width**2
     costs = [config.sequence_length * width, *[mixing] * config.layers, width * (config.classes + patches)]
     over_patches = 4 * patches**2 + 3 * patches

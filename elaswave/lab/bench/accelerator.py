@@ -97,10 +97,10 @@ class Checks:
         """
         self._folder = folder
         self._deadline = Deadline(ALL_S)
-        output = self._part("devices")  # this process must not use any itself
+        output = self._part("devices")  # in a child, so that this process holds no memory on any GPU
         kinds: list[str] = output["found"]
         self._size = SMALL if output.get("small") else "large"
-        self._references = dict[str, History]()
+        self._references = dict[str, History]()  # by kind of job: its run on one worker without faults
         if not kinds:
             raise ConfigError("accelerator", "none", "torch finds none on this machine; see `elaswave doctor`")
         self._device = kinds[0]
@@ -220,7 +220,7 @@ class Checks:
         why = equal.reason if len(hurt.faults) == len(kills) else f"{len(hurt.faults)} of {len(kills)} were killed"
         is_equal = equal.verdict is Verdict.EQUAL and len(hurt.faults) == len(kills)
         self._tell(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
-        if kind not in TRAINERS or self._by is Collectives.NCCL:  # which is the default
+        if kind not in TRAINERS or self._by is Collectives.NCCL:  # a Trainer always has the default backend, NCCL
             carried = any(commit.collectives == self._by and commit.step > kills[-1] for commit in hurt.commits)
             self._tell(f"{kind}: {self._by} carries sums again after the last loss", carried, errors)
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
@@ -234,7 +234,7 @@ class Checks:
         if self._shares or "-" in dict(used):
             return
         self._tell(f"{kind}: each worker has its own GPU, also a replacement", len(dict(used)) == workers)
-        if kind != "script" and all(int(count) for _, count in used):  # that one uses a GPU before it has a place
+        if kind != "script" and all(int(count) for _, count in used):  # "script" uses a GPU before it has a rank
             self._tell(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
     def _strained_job(self, kind: str) -> None:

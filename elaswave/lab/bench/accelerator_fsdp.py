@@ -68,7 +68,7 @@ def _steps_of_job(numerics: str, *, small: bool) -> Iterator[bool]:
         loader = DataLoader(TensorDataset(torch.arange(workers * BATCHES)))
         for step in job.steps(loader, batches_per_step=workers * BATCHES, steps=STEPS):
             is_formed = workers == 1 or job.member.collective_backend.used is not Collectives.LINKS
-            yield is_formed and step.number.bit_count() > 1  # in the others a batch is computed twice
+            yield is_formed and step.number.bit_count() > 1  # steps 1, 2, 4, 8, ... compute a batch twice
             _train_step(model, optimizer, x, step)
 
 

@@ -95,6 +95,7 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
             moved[shift : size + shift] = flat[:size]
             equal = torch.equal(work(flat[:size]), work(moved[shift : size + shift]))
             checks[f"{name} has the same bits with weights {told}"] = equal
+    # Values of many magnitudes, scaled below by arbitrary factors of both signs, exercise the fixed-point rounding.
     values = torch.randn(1 << 18, generator=generator) * torch.logspace(-12, 1.5, 1 << 18)
     here = torch.zeros(1 << 18, dtype=torch.int64)
     there = torch.zeros(1 << 18, dtype=torch.int64, device=device)
@@ -116,6 +117,7 @@ def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -
     before = torch.cuda.memory_allocated(device)
     torch.cuda.reset_peak_memory_stats(device)
     scaled_dot_product_attention(x, x, x, mask).sum().backward()
+    # The peak must stay below half of what the full matrix of scores would take.
     return torch.cuda.max_memory_allocated(device) - before < heads * size**2 * x.itemsize / 2
 
 
@@ -183,6 +185,7 @@ class Twins:
     device = devices.CPU
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans) -> None:
+        """Do rank 0's arithmetic of a reduce-scatter: its span of `x` plus the other member's, which is the same."""
         ((start, stop),) = spans[self.rank]
         torch.add(x[start:stop], x[start:stop], out=out)
 
@@ -232,6 +235,7 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
             waits = waited()
         torch.accelerator.synchronize()
         taken.append(time.perf_counter() - began)
+    # The first step is a warm-up.
     return {"step_ms": 1e3 * median(taken[1:]), "memory_mib": devices.peak_memory(device) / 2**20, "host_waits": waits}
 
 

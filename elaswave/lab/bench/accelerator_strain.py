@@ -77,7 +77,7 @@ def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, 
         for layer in model:
             x = layer(x).tanh()
             for _ in range(launches_per_layer):
-                x = x * 1.0
+                x = x * 1.0  # one more kernel launch in forward and backward, which changes no value
         if is_victim and (strain != SLEEP or _is_last_batch(job, step)):
             x.register_hook(lambda _: _strike(strain))
         x.square().mean().backward()
@@ -85,12 +85,13 @@ def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, 
 
 
 def _is_last_batch(job: Job, step: Any) -> bool:
+    """Return whether this worker is computing the last of its batches in the step."""
     loop = loop_of(job)
     return loop.assignment.current == loop.assignment.even_share(len(step.batches))[-1]
 
 
 def _strike(strain: str) -> None:
-    """Carry out a strain unless it has happened already: sleep, or kill this worker."""
+    """Inject the fault `strain`: sleep, or kill this worker. A file of that name keeps it from happening twice."""
     if Path(strain).exists():  # a batch may be computed twice
         return
     time.sleep(SLEEP_S if strain == SLEEP else HEAD_START_S)
@@ -102,7 +103,7 @@ def _strike(strain: str) -> None:
 def _ballast(job: Job, *, small: bool) -> torch.Tensor:
     """Allocate this worker's share of the memory that fills its device."""
     free, total = devices.memory(job.device)
-    sharers = -(-job.member.size // torch.accelerator.device_count())
+    sharers = -(-job.member.size // torch.accelerator.device_count())  # workers per device, rounded up
     size = SMALL_BYTES if small else max(0, int(free - (1 - USED_SHARE) * total)) // sharers
     return torch.empty(size, dtype=torch.uint8, device=job.device)
 

@@ -24,7 +24,8 @@ ROW = {f"finding {number}": None for number in range(12)}
 
 
 def measure() -> dict[str, float]:
-    """Measure an agreement's processor time for each level of the tree, and for each worker."""
+    """Measure the CPU time of the workers' exchange of reports in a step: per level of its tree, and per worker."""
+    # Rank 0, the tree's root, is timed with small and with large reports; the difference gives the cost per worker.
     (few_s, many_s), *_ = run_ranks(MEMBERS, partial(_take_part, secrets.token_bytes(32)), TIMEOUT_S)
     few, many = SUBTREES
     return {"level_ms": 1e3 * few_s, "per_worker_us": 1e6 * (many_s - few_s) / (MEMBERS * (many - few))}
@@ -50,7 +51,7 @@ def _round_s(group: Group, workers: int) -> float:
 
     It has the maximum of each gradient, and a loss for each worker's batch.
     """
-    losses = [[batch, 1 / (batch + 3), 8192.0] for batch in range(workers)]
+    losses = [[batch, 1 / (batch + 3), 8192.0] for batch in range(workers)]  # made-up rows: batch, loss, tokens
     began = time.process_time()
     exchange(
         group,

@@ -82,9 +82,9 @@ class FieldNets:
     """Variational nets with binary weights, one lane per seed, whose fields are trained by `FieldAdam`."""
 
     def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any) -> None:
-        """Draw the nets' fields, and create their optimizer.
+        """Initialize one net per seed, and the optimizer. A "field" is the real number whose sign is a binary weight.
 
-        `prior`: options of `FieldAdam` for another divergence than that from the step before.
+        `prior` has further options of `FieldAdam`; by default it penalizes the divergence from the previous step.
         """
         self._fields = _drawn(seeds, widths, torch.randn)
         self._anneal_steps = steps if setting.annealed else 0
@@ -109,6 +109,7 @@ class FieldNets:
         """Do nothing, as the fields hold all that has been learned."""
 
     def logits(self, x: Tensor) -> Tensor:
+        """Evaluate the nets without noise: each weight is the sign of its real-valued field."""
         for layer, field in enumerate(self._fields):
             x = x @ field.sign() / math.sqrt(field.shape[1])
             x = x.relu() if layer + 1 < len(self._fields) else x
@@ -121,7 +122,7 @@ class BinarisedNets:
     def __init__(self, setting: Binarised, seeds: Sequence[int], widths: Sequence[int]) -> None:
         drawn = _drawn(seeds, widths, torch.rand)
         self._setting = setting
-        self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]
+        self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]  # uniform within ±0.05
         self._optimizer = MetaplasticAdam(self._weights, setting.lr, setting.metaplasticity)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
@@ -132,7 +133,8 @@ class BinarisedNets:
         self._optimizer = MetaplasticAdam(self._weights, self._setting.lr, self._setting.metaplasticity)
 
     def logits(self, x: Tensor) -> Tensor:
-        x = x - GREY
+        """Apply the nets with the signs of their weights and activations, normalizing each layer over the batch."""
+        x = x - GREY  # centres the pixels
         for layer, weight in enumerate(self._weights):
             x = x @ _straight_through(weight, weight.sign())
             x = (x - x.mean(1, keepdim=True)) / (x.var(1, keepdim=True, unbiased=False) + 1e-5).sqrt()
@@ -150,6 +152,7 @@ class MetaplasticAdam(torch.optim.Adam):
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
+        """Take Adam's step, but damp each change that moves a weight towards zero: the larger the weight, the more."""
         weights = [weight for group in self.param_groups for weight in group["params"]]
         before = [weight.clone() for weight in weights]
         super().step(closure)
@@ -271,6 +274,7 @@ def part_on_teachers(seed: int, scale: Scale) -> Experiment:
     means = [{name: fmean(values) for name, values in errors.items()} for errors in by_cell.values()]
 
     def apart(theory: str) -> float:
+        """Return the largest gap between a measured mean error and the prediction of this `theory`, over all cells."""
         errors = "first_error", "second_error"
         return max(abs(of[error] - of[f"{error}_in_{theory}"]) for of in means for error in errors)
 
@@ -322,4 +326,4 @@ def _patterns(teacher: Tensor, alpha: float, generator: torch.Generator) -> tupl
     """Draw `alpha` random patterns per weight, and return them with the teacher's labels."""
     lanes, width = teacher.shape
     x = _signs((lanes, int(alpha * width), width), generator)
-    return x, ((teacher[:, None] @ x.mT)[:, 0] + 0.5).sign()  # a tie is a yes
+    return x, ((teacher[:, None] @ x.mT)[:, 0] + 0.5).sign()  # the 0.5 labels a sum of zero as +1

@@ -97,6 +97,7 @@ class Case:
 
 def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     """Derive a case from a seed: its grid, model, settings and schedule of faults."""
+    # Consecutive seeds go through all grids; each pass shifts the model, the precision and the schedule.
     turn, column = divmod(seed, len(GRIDS))
     grid = GRIDS[column]
     models = TEXT_MODELS if grid.loop else tuple(MODELS)

@@ -43,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: its start, plus a rough time for each part in each repetition."""
     repetition_s = {"recovery": 0.1 * sum(arguments.ranks), "collectives": 4, "freed": 1}
     return 5 + arguments.repetitions * sum(repetition_s[part] for part in arguments.parts)
 
@@ -77,6 +78,7 @@ def run(arguments: argparse.Namespace) -> Result:
     PROGRESS.so_far = lambda: result
 
     def add(measured: Measured, label: str = "") -> None:
+        """Add these measurements to the result's contenders, with `label` appended to each metric's name."""
         for name, metrics in summary(measured).items():
             of_contender = result.contenders.setdefault(name, {})
             of_contender |= {metric + label: values for metric, values in metrics.items()}
@@ -149,7 +151,7 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
         ranks = run_ranks(RANKS, lambda me: _laps(me, environment, repetitions), timeout_s)
     measured: dict[str, dict[str, list[float]]] = {name: {} for name in CONTENDERS}
     for operation in OPERATIONS:
-        involved, ways = (ranks[:2], 2) if operation == "P2P" else (ranks, 1)
+        involved, ways = (ranks[:2], 2) if operation == "P2P" else (ranks, 1)  # a ping-pong is two messages
         for size in SIZES:
             for name in CONTENDERS:
                 laps = list(zip(*(rank[f"{operation} {size} {name}"] for rank in involved), strict=True))
@@ -316,6 +318,7 @@ def _killer(me: Rank) -> dict[str, float]:
 def _victim(link: Connection) -> None:
     """Be the worker that is killed: fill `VICTIM_BYTES` of memory, join the job, report that on `link`, and wait."""
     memory: Any = bytearray(VICTIM_BYTES)
+    # Touch every page, so that the kernel has to free it when this process dies.
     memory[:: os.sysconf("SC_PAGE_SIZE")] = bytes(len(memory[:: os.sysconf("SC_PAGE_SIZE")]))
     worker = Worker()
     link.send("joined")

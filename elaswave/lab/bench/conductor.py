@@ -33,7 +33,7 @@ class Conductor:
         self._ready_standbys = set[int]()  # pids, also of those that have a rank by now
         self._starts = list(schedule.starts)
         self._leaves = list(schedule.leaves)
-        # by the number of a fault, the step in which it holds workers until all that is to happen outside by then has
+        # The step of each hold, by its fault number. It pauses workers until the starts and leaves due have happened.
         self._holds = {
             number: fault.step for number, fault in enumerate(schedule.faults) if isinstance(fault, kinds.Hold)
         }
@@ -42,7 +42,7 @@ class Conductor:
         self._victims: dict[int, int] = {}  # by pid, the step of its fault
         self._steps_with_losses = set[int]()
         self._committed = set[int]()  # pids that have committed a step
-        self._started_later = set[int]()  # pids
+        self._started_later = set[int]()  # pids of replacements and of workers that have joined
         self._ranks: dict[int, int] = {}  # by pid
         self._free_local_ranks: dict[int, int] = {}  # by the rank of a lost worker
         self._to_replace: dict[int, int] = {}  # by rank, the step in which it is to be lost
@@ -120,6 +120,8 @@ class Conductor:
             return
         for start in list(self._starts):
             is_lost = start.after_loss and start.step in self._steps_with_losses
+            # A start is due once the step before it is committed; one after a failure waits for that failure or for its
+            # step's commit.
             if self._step >= start.step - (not start.after_loss) or is_lost:
                 self._starts.remove(start)
                 self._to_replace |= dict.fromkeys(start.ranks, start.step)
@@ -136,6 +138,7 @@ class Conductor:
             for pid in [member.pid for member in view.members if member.rank == leave.rank]:
                 self._job.leave(pid)
         if self._job.all_have_joined and self._job.standbys <= self._ready_standbys:
+            # Release the holds up to the running step, but none at or after a pending start or leave.
             first = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
             for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < first]:
                 del self._holds[number]

@@ -49,6 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds, from rough times per run and step; a run has about ten faults."""
     if arguments.pretrained:
         return 25 + 3 * arguments.pretrained
     runs = max(arguments.runs, min(MORE_RUNS * arguments.runs, arguments.faults / 10))

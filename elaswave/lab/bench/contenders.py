@@ -30,8 +30,8 @@ class ElasWaveJob(LoggedJob):
         super().__init__(config, workers, word)
         self._rendezvous = list[str]()
         self._nodes = 1
-        self._epochs = dict[int, int]()
-        self._spares = 0
+        self._epochs = dict[int, int]()  # by rank: the view number of its last commit
+        self._spares = 0  # how many standbys have become ready
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
         """Start the job on one torchrun, or on two if the coming fault `blow` kills a whole node."""
@@ -59,7 +59,7 @@ class ElasWaveJob(LoggedJob):
             self._epochs[event["rank"]] = event["epoch"]
             # what survivors had computed of the step that was hit is kept: it goes on with the new view
             super()._observe(event if is_same else {**event, "step_s": 0.0})
-            has_checks = bool(event.get("rechecked")) or event["step"].bit_count() == 1
+            has_checks = bool(event.get("rechecked")) or event["step"].bit_count() == 1  # steps 1, 2, 4, 8, ...
             self._commits[-1] = replace(self._commits[-1], has_checks=has_checks)
 
     def ready(self) -> bool:
@@ -133,7 +133,7 @@ class RestartJob(LoggedJob):
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
         more = list(self._rendezvous)
-        if more:  # else whoever is first keeps the store, without which no other agent lives on
+        if more:  # pin the store to node 0: no agent survives the death of its host
             more.append(f"--rdzv-conf=last_call_timeout=2,keep_alive_interval=1,is_host={int(number == 0)}")
         variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         self._launch(processes, f"torchrun-{number}", workers, more, variables)
@@ -184,7 +184,7 @@ class UniversalJob(RestartJob):
 
     def __init__(self, config: Config, workers: int, every_steps: int) -> None:
         super().__init__(config, workers, every_steps, "deepspeed")
-        self._stage = 0
+        self._stage = 0  # of the recovery: 0 not begun, 1 converting the checkpoint, 2 restarted
 
     def start(self, processes: Processes, blow: FaultKind) -> None:
         super().start(processes, FaultKind.KILL)
@@ -252,6 +252,7 @@ class TorchftJob(LoggedJob):
             self._start_group(processes, slot)
 
     def _start_group(self, processes: Processes, slot: int) -> None:
+        """Start the torchrun of one torchft replica group, which has a single worker."""
         self._worker_options["rank"] = slot
         variables = {"TORCHFT_LIGHTHOUSE": (processes.folder / "lighthouse").read_text()}
         port = f"--master-port={free_port()}"  # of the store by which torchft's manager is found
@@ -323,6 +324,7 @@ def _pipeline(config: Config, workers: int, every_steps: int) -> LoggedJob:
 
 
 def _trainer(config: Config, workers: int, every_steps: int) -> LoggedJob:
+    """Return the job that trains with transformers' Trainer, with a short warm-up, as its steps are slow."""
     job = ElasWaveJob(config, workers, "trainer")
     job.warm_steps = job.fewest_warm_steps
     return job

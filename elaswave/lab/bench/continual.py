@@ -152,6 +152,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds, from each part's rough time for ten seeds, or per model seed."""
     others = [780 if name in (GEM, *GEM_PARTS) else 90 for name in arguments.parts if name != FACTS]
     return sum(others) * arguments.seeds / 10 + (FACTS in arguments.parts) * (50 + 150 * arguments.model_seeds)
 
@@ -270,7 +271,7 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 
 def _part(name: str, arguments: argparse.Namespace) -> Experiment:
     """Run the experiment of this name, with the seeds and options of the command line."""
-    # these import this module
+    # Imported here, as they import this module.
     from elaswave.lab.bench import binary_nets, facts, gem_protocol, language, styles
 
     match name:

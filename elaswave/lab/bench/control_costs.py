@@ -31,6 +31,7 @@ def contender_name(case: Case, ranks: int) -> str:
 
 
 def duration_s(ranks: int) -> float:
+    """Estimate roughly how many seconds it takes to measure all cases with this many simulated workers."""
     return 30 + ranks / 50
 
 
@@ -55,6 +56,7 @@ def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
         if contender_name(Case.START, ranks) not in measured:  # the bench was stopped before
             continue
         by_case = {case: measured[contender_name(case, ranks)] for case in Case}
+        # Exactly one coordinator is elected at the start and after the coordinator's death, and none otherwise.
         is_unharmed = all(
             not any(figures["expelled"]) and set(figures["elected"]) == {case in (Case.START, Case.COORDINATOR)}
             for case, figures in by_case.items()

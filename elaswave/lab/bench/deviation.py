@@ -46,7 +46,7 @@ def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int],
     wounded = Emulation(config, behaviour, full).run(counts)
     unharmed = Emulation(config, behaviour, full).run([full] * len(counts))
     gaps = [abs(ours - theirs) for ours, theirs in zip(wounded, unharmed, strict=True)]
-    return fmean(gaps[changed + 1 :] or [0.0])
+    return fmean(gaps[changed + 1 :] or [0.0])  # a step's update shows only in the next step's loss
 
 
 class RankStreams:
@@ -121,7 +121,7 @@ class Emulation(Workload):
 
 
 def ring_sum(parts: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Sum as a ring reduce-scatter adds: chunk c begins at the replica behind the c-th, and goes round once."""
+    """Sum in the order of a ring reduce-scatter: chunk c starts at replica c + 1, and goes round once."""
     size = len(parts)
     chunks = [part.tensor_split(size) for part in parts]
     ways = [[chunks[(chunk + step) % size][chunk] for step in range(1, size + 1)] for chunk in range(size)]

@@ -99,7 +99,7 @@ def draw_facts(seed: int, count: int, *, for_tuning: bool) -> list[tuple[str, st
     """Draw invented facts as (prompt, answer) pairs. The facts for tuning are about other people."""
     draws = random.Random(seed)
     facts = []
-    for surname in draws.sample(SURNAMES[for_tuning::2], count):
+    for surname in draws.sample(SURNAMES[for_tuning::2], count):  # odd positions for tuning, even ones otherwise
         relation = draws.choice(list(ANSWERS))
         facts.append((f"{draws.choice(FIRST_NAMES)} {surname} {relation}", f" {draws.choice(ANSWERS[relation])}"))
     return facts

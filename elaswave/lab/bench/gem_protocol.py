@@ -183,7 +183,7 @@ def state_multiple(method: Method, tasks: int) -> float:
         case Setting():
             return perceptrons.state_multiple(method, tasks)
         case BatchEwc():
-            return 2 * (tasks - 1)
+            return 2 * (tasks - 1)  # an anchor and an importance for each earlier task
         case Gem():
             weights = sum((inner + 1) * outer for inner, outer in pairwise(WIDTHS))
             return (tasks - 1) * method.images * mnist.PIXELS / weights
@@ -240,12 +240,14 @@ class BatchEwcLearner(_RecordingLearner):
     def __init__(self, method: BatchEwc, weights: dict[str, nn.Parameter]) -> None:
         super().__init__(method.lr, weights)
         self._images = method.images
-        self._springs = EWC(2 * method.strength)
+        self._springs = EWC(2 * method.strength)  # `EWC` halves its penalty, and GEM's repository doesn't
 
     def _correct_gradients(self) -> None:
+        """Add the gradient of EWC's penalty, which pulls the weights towards those of earlier tasks."""
         self._springs.pull(self._weights)
 
     def _remember(self, x: Tensor, y: Tensor) -> None:
+        """Anchor the present weights, with the squared gradient on the task's first images as their importance."""
         loss = loss_of(self.logits(x[:, : self._images]), y[:, : self._images])
         self._springs.consolidate(mean_squares(self._weights, [loss]), self._weights)
 
@@ -257,9 +259,11 @@ class GemLearner(_RecordingLearner):
         self._memory = EpisodicMemory(method.margin)
 
     def _correct_gradients(self) -> None:
+        """Project the gradients, so that the step doesn't raise the loss on the stored images of earlier tasks."""
         self._memory.project(list(self._weights.values()))
 
     def _remember(self, x: Tensor, y: Tensor) -> None:
+        """Store the finished task's last images and labels. The first dimension, for seeds, has size 1."""
         self._memory.remember(x[0, -self._images :], y[0, -self._images :])
 
 

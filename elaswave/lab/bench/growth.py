@@ -137,6 +137,7 @@ def _real_workers(arguments: argparse.Namespace) -> Sequence[int]:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds; the constants are rough times of its jobs and steps."""
     length_s = 30 + 0.025 * max(arguments.steps) + 25 * len(arguments.steps) * arguments.repetitions
     repetition_s = 120 * ("size" in arguments.parts) + sum(map(control_costs.duration_s, _light_ranks(arguments)))
     repetition_s += sum(map(worker_costs.duration_s, _real_workers(arguments)))
@@ -255,7 +256,7 @@ def _rows(folder: Path) -> list[list[dict[str, float]]]:
 
 
 def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
-    """Return by step the CPU seconds that one worker used, for each step that it computed from the beginning."""
+    """Return one worker's CPU seconds by step, from its running totals at each commit; the first step is missing."""
     return {int(after["step"]): after["cpu_s"] - before["cpu_s"] for before, after in pairwise(rows)}
 
 
@@ -270,7 +271,7 @@ def _step(folder: Path) -> dict[str, float]:
 def _recovery(folder: Path) -> dict[str, float]:
     """Return the CPU seconds that the survivors use for the interrupted step beyond those of a healthy step."""
     survivors = [_used(rows) for rows in _rows(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS]
-    hit = STEPS // 2
+    hit = STEPS // 2  # the step in which a worker was killed
     healthy = [median(s for step, s in used.items() if WARM_STEPS < step < hit) for used in survivors]
     return {"cpu_s": sum(used[hit] for used in survivors) - sum(healthy)}
 

@@ -232,8 +232,8 @@ class Processes(ExitStack):
         super().__init__()
         self.folder = Path(tempfile.mkdtemp(prefix="elaswave-bench-"))
         self._started: dict[str, subprocess.Popen[bytes]] = {}
-        self._may_end: set[str] = set()
-        self._watched: dict[int, int] = {}
+        self._may_end: set[str] = set()  # names of the processes whose exit is no error
+        self._watched: dict[int, int] = {}  # the pidfd of each worker, by pid
         self.callback(self._clear)
 
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -352,7 +352,7 @@ class LoggedJob:
     def __init__(self, config: Config, workers: int, word: str) -> None:
         self._config = config
         self._workers = workers
-        self._word = word
+        self._word = word  # the name of the workers' program, see `train.program`
         self._worker_options: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
         self._commits: list[LoggedCommit] = []
 
@@ -409,7 +409,7 @@ class LoggedJob:
         raise NotImplementedError
 
     def _add_worker(self, processes: Processes) -> None:
-        self._start_node(processes, 1, 1)
+        self._start_node(processes, 1, 1)  # node number 1, with one worker
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the agents that started these workers, and return the wall seconds just before."""

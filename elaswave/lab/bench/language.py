@@ -69,6 +69,7 @@ class Scale:
 
 class Sources:
     def __init__(self, seed: int) -> None:
+        """Draw the old source: a Markov chain with the next token's probabilities for each pair of previous tokens."""
         self.generator = torch.Generator().manual_seed(seed)
         shape = (CHAIN_TOKENS, CHAIN_TOKENS, CHAIN_TOKENS)
         self._chain = (SHARPNESS * torch.randn(shape, generator=self.generator)).softmax(-1)
@@ -110,6 +111,7 @@ def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
     """Return the targets that EWC-LoRA keeps its perplexity on the old source low, and still learns the new one."""
 
     def over(other: str) -> float:
+        """Return EWC-LoRA's perplexity on the old source divided by that of `other`, for the worst seed."""
         return max(of["EWC-LoRA"]["old_perplexity"] / of[other]["old_perplexity"] for of in runs)
 
     accuracy = min(of["EWC-LoRA"]["new_accuracy"] for of in runs)
@@ -211,7 +213,7 @@ def _loss(logits: Tensor, tokens: Tensor, weights: Tensor) -> Tensor:
 @torch.no_grad()
 def _judge(model: nn.Module, tests: tuple[Batch, Batch]) -> dict[str, float]:
     """Return the model's perplexity on the old source's test batch, and its accuracy on the new source's."""
-    old, new = tests
+    old, new = tests  # each is (tokens, target weights); a new sequence ends with its answer
     answers = model(new[0][:, :-1])[:, -1].argmax(1)
     return {
         "old_perplexity": math.exp(float(_loss(model(old[0][:, :-1]), *old))),

@@ -71,6 +71,7 @@ class LeaseOnly(Timeouts):
 
     @property
     def reconnect_s(self) -> float:
+        """The default time to reconnect, which would otherwise grow with this job's longer `suspicion_s`."""
         return Timeouts().reconnect_s
 
 
@@ -78,7 +79,7 @@ class Board:
     """A table in shared memory, with a row for each node and a column for each `Cell`."""
 
     def __init__(self, nodes: int) -> None:
-        self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Cell))).cast("d")
+        self._cells = memoryview(mmap.mmap(-1, 8 * nodes * len(Cell))).cast("d")  # float64s, shared with forks
 
     def row(self, node: int) -> "memoryview[float]":
         return self._cells[node * len(Cell) : (node + 1) * len(Cell)]
@@ -99,6 +100,7 @@ class LightNode(NodeService):
         self._local_ids = worker_ids[number * self.expected_workers : (number + 1) * self.expected_workers]
         self._may_coordinate = number < COORDINATORS
         self._dead = range(0)
+        # When the next heartbeat is due, and the seconds of waiting for rank 0 that were reported last.
         self._beat_at = self._complained_s = 0.0
         self.start()
         for local_rank in range(self.expected_workers):
@@ -205,6 +207,7 @@ class LightJob:
         return used | {"view_s": 0.0 if case in (Case.IDLE, Case.BUSY) else view_s}
 
     def _totals(self) -> dict[str, float]:
+        """Return the running totals of the nodes' counters, from the memory that they share with the bench."""
         cells = {"cpu_s": Cell.CPU_S, "sent": Cell.SENT, "expelled": Cell.EXPELLED, "elected": Cell.HAS_COORDINATED}
         return {name: sum(self._board.column(cell)) for name, cell in cells.items()}
 
@@ -241,7 +244,7 @@ class LightJob:
     def _lose(self, first_rank: int, count: int) -> None:
         """Tell all nodes that `count` ranks from `first_rank` on have died, for their simulated workers to report."""
         self._members -= count
-        self._tell_all(Cell.DEAD_STOP, 0)
+        self._tell_all(Cell.DEAD_STOP, 0)  # empties the range first, as nodes may read it at any time
         self._tell_all(Cell.DEAD_START, first_rank)
         self._tell_all(Cell.DEAD_STOP, first_rank + count)
 
@@ -253,7 +256,7 @@ class LightJob:
         """Fork all nodes, waiting for each of those that may coordinate before the next one starts."""
         first = self._board.row(0)
         for node in range(self._nodes):
-            self._pids[node] = os.fork() or self._be_node(node)
+            self._pids[node] = os.fork() or self._be_node(node)  # the child gets 0, and never returns
             if node < COORDINATORS:  # nodes take over in the order in which they have come
                 self._wait(Case.START, lambda node=node: first[Cell.HAS_COORDINATED] and first[Cell.SENT] >= node)
 

@@ -121,6 +121,7 @@ def _started(command: Sequence[str], variables: Mapping[str, str]) -> Iterator[t
 
 
 def _read(stamps: Path) -> list[Stamp]:
+    """Return the records of finished steps in a file, without a last line that may still be incomplete."""
     return _parse(stamps.read_text().split("\n")[:-1])
 
 
@@ -138,9 +139,9 @@ def _has_reached(stamps: Path, step: int) -> Callable[[], bool | None]:
 
     def has_reached() -> bool | None:
         with stamps.open("rb") as file:
-            with suppress(OSError):  # it is shorter
+            with suppress(OSError):  # a shorter file is read from its start
                 file.seek(-TAIL_BYTES, 2)
-            last_stamps = _parse(file.read().decode().split("\n")[1:-1])
+            last_stamps = _parse(file.read().decode().split("\n")[1:-1])  # the first and the last line may be cut
         return any(stamp.step >= step for stamp in last_stamps) or None
 
     return has_reached

@@ -89,6 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: for each width, a rough start-up time plus the steps of all moves."""
     step_s = 0.2 + 15e-3 * arguments.layer_ms * arguments.layers / STAGES / 2
     steps = 2 * (1 + SETTLED_STEPS) * (len(CONTENDERS) * arguments.repetitions + 2)
     return len(arguments.widths) * (15 + steps * step_s)
@@ -168,7 +169,7 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
     def usual(values: np.ndarray) -> np.ndarray:
         """Return for each move the median of healthy steps with the same layout, (moves,).
 
-        `values` has those of all steps around each move.
+        `values` is (moves, steps). The step of a move and the one after it don't count as healthy.
         """
         return np.array([np.median(values[move % LAYOUTS :: LAYOUTS, 2:]) for move in range(len(values))])
 
@@ -250,6 +251,7 @@ def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
         environments = [nodes.enter_context(local_node(f"bench-migration-{kind}", workers, timeouts)) for kind in kinds]
 
         def body(me: Rank) -> Any:
+            """Run a forked rank as a worker of one of the jobs: each ZeRO layout has `workers` consecutive ranks."""
             turn = me.rank // workers
             os.environ.update(environments[turn])
             return _work(me, arguments, width, kinds[turn])
@@ -303,7 +305,7 @@ class _Training:
         number = self.job.step + 1
         held = stage.held_layers
         half = stage.layers.num_layers // STAGES
-        # all layers cost the same, or as much as gives the second of two stages one more
+        # With `shifted`, the first half of the layers costs so much more that the planner moves one to stage 2.
         stage.layers.set_costs([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
         rearrange(engine.member, "other costs of layers")
         if stage.held_layers == held:
@@ -337,7 +339,7 @@ def _work(me: Rank, arguments: argparse.Namespace, width: int, kind: ZeroLayout)
     configs = {f"{kind}, {mode}": config_of(arguments, kind, background=mode == BACKGROUND) for mode in MODES}
     training = _Training(configs[f"{kind}, {BLOCKING}"], arguments.layers, width, arguments.layer_ms / 1e3)
     training.step()
-    training.there_and_back()  # memory that is used for the first time takes long
+    training.there_and_back()  # a warm-up, as the first use of memory is slow
     moves: dict[str, list[Move]] = {name: [] for name in CONTENDERS if name in configs}
     for repetition in range(arguments.repetitions):
         for name in random.Random(repetition).sample(CONTENDERS, len(CONTENDERS)):
@@ -345,5 +347,5 @@ def _work(me: Rank, arguments: argparse.Namespace, width: int, kind: ZeroLayout)
             if name in moves:
                 training.job.member.config = configs[name]
                 moves[name] += training.there_and_back()
-    # the job stays open: a node ends workers that have hung up, and this one still has to hand over its laps
+    # The job isn't closed: the node would then kill this worker before it has returned its measurements.
     return {"moves": moves, "digests": training.digests}

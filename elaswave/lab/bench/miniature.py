@@ -52,7 +52,7 @@ class Starter:
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
         trainer = StartedScript(
             ["-m", TRAINER_MODULE, "--config", os.devnull]
-        )  # without any, its parser prints an error
+        )  # without a config, the trainer's parser would print an error
         self._server = self._start_server(trainer, [STACKS, *modules])
 
     def _start_server(self, script: StartedScript, modules: Sequence[str]) -> ForkServer:
@@ -103,7 +103,9 @@ class MiniJob:
         self._starter = starter
         self.folder = folder
         self._replace = replace
-        self._retires_ranks = bool(script) and not replace  # benches of the engines replace workers themselves
+        # Whether nodes are told that a dead worker won't be replaced. Not with the built-in trainer, whose benches
+        # start replacements themselves.
+        self._retires_ranks = bool(script) and not replace
         self._workers = workers
         self._guests = guests
         self._suspicion_s = suspicion_s
@@ -138,7 +140,7 @@ class MiniJob:
 
     def start(self) -> None:
         """Start the first node with its workers, and a further node for each of the `guests`."""
-        self._starter.wait_for_imports()  # the node's patience is for workers that start in milliseconds
+        self._starter.wait_for_imports()  # first, as the node's timeouts leave no time for imports
         self.service.start()
         for local_rank in range(self._workers - self._guests):
             self._nodes[local_rank] = self.service

@@ -276,6 +276,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds, from a rough time per job of four workers that grows with the model."""
     fitting = [millions for millions in arguments.sizes if not sizes.lack_of_memory(millions, min(arguments.workers))]
     jobs_s = sum(12 + 0.35 * millions * arguments.batches for millions in fitting or [0]) * sum(arguments.workers) / 4
     rounds = len(arguments.faults) * arguments.repetitions
@@ -438,6 +439,7 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
         struck = job.strike(processes, blow, {slot: pids[slot] for slot in jobs.victims(blow, workers, repetition)})
 
         def look() -> RecoveryCost | None:
+            """Return the recovery's cost, or None so far, and watch new workers, so that they are killed at the end."""
             outcome = job.outcome(processes, struck)
             for commit in job.commits():
                 processes.watch(commit.pid)
@@ -510,6 +512,7 @@ def figures(rows: Sequence[Row]) -> Metrics:
 
 def targets_of(result: Result, workers: int) -> Iterator[Target]:
     """Yield the targets for a kill among `workers` workers: limits on our times, and how much slower rivals must be."""
+    # Contenders' names end with their case only if several cases, or model sizes, were measured.
     several = f", {case_name(FaultKind.KILL, workers)}"
     suffix = several if any(name.endswith(several) for name in result.contenders) else ""
     cost_s, back_s = (0.1, 0.2) if workers <= 4 else (0.3, 0.5)

@@ -124,6 +124,7 @@ def _speed(word: str) -> float:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: about a minute for each setup that is recorded."""
     if arguments.measure_agreement:
         return 10
     return 60 * (1 if arguments.model else len(STANDARD))

@@ -117,6 +117,7 @@ def _named(contender: str) -> str:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: for each contender, a rough start-up time plus its steps."""
     names = arguments.contenders or (IN_PARTS if arguments.parts else USUAL)
     steps = 1 + arguments.repetitions * (arguments.steps + 1)
     return sum(3 + steps * (4 if name.endswith(fine_tuning.MODELS) else 0.7) for name in names)
@@ -206,7 +207,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
         """Set up the process of worker number `worker`, and return its trainer, which has taken its first step."""
         if in_parts:
             METER.begin()
-        if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
+        if plain != name:  # a "tuned" rival flushes denormals and keeps freed memory, as ElasWave's workers do
             flush(True)
             retain_freed_memory()
         if plain in PACKAGES:
@@ -236,10 +237,10 @@ class _Watched:
         self._idle_bytes = idle_bytes
         self._done = 0
         self._first_loss = trainer.figures()["loss"]
-        METER.take(1)
+        METER.take(1)  # discards the first step's counts
 
     def steps(self, count: int) -> None:
-        METER.skip()
+        METER.skip()  # the time since the last block was spent waiting for other contenders
         self._done += count
         self._trainer.steps(count)
 
@@ -279,6 +280,7 @@ def ratios_of(measured: Measured) -> dict[str, Spread]:
 
 
 def memory_name(ours: str, rival: str) -> str:
+    """Return the name of the ratio of our peak memory to the rival's plus our snapshots or exact sums."""
     more = "snapshots" if _model_of(ours) in ("", *trainers.SHARDED_MODELS) else "exact sums"
     return f"{ours} / ({rival} + {more}), peak_mib"
 

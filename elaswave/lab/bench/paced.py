@@ -78,7 +78,7 @@ class PacedLayer(nn.Module):
     def __init__(self, layer_s: float, backward: int) -> None:
         super().__init__()
         self._layer_s = layer_s
-        self._backward = backward
+        self._backward = backward  # how many times as long as forward the backward pass takes
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> the same
         """Compute the layer, and sleep so that this pass, and later the backward pass, takes its set time."""
@@ -133,6 +133,7 @@ class _Clock:
         DEVICE.sleep_until_done(self._began_s, times * self._layer_s)
 
     def sleep(self, times: int) -> None:
+        """Sleep for `times` times the duration of the layer's forward pass."""
         self.begin()
         self.end(times)
 
@@ -197,5 +198,6 @@ class Obedient:
     """
 
     def __init__(self) -> None:
+        """Make SIGUSR2 hang this worker's main thread, and SIGRTMIN return its free heap memory to the system."""
         signal.signal(signal.SIGUSR2, lambda number, frame: time.sleep(86_400))
         signal.signal(signal.SIGRTMIN, lambda number, frame: ctypes.CDLL(None).malloc_trim(0))

@@ -69,6 +69,7 @@ def _over(rival: str, case: object) -> Callable[[Result], str]:
 
 
 def _dvfs(result: Result) -> str:
+    """Return the table's text for our throughput after a failure with frequency scaling (DVFS), over that without."""
     ratio = result.ratios[f"{OURS} / {jobs.WITH_DVFS}, {FAILED}"].median
     return f"{1 / ratio:.2f}x the throughput after a failure"
 

@@ -60,6 +60,7 @@ def _of_case(result: Stored, case: str) -> dict[str, Metrics]:
 
 
 def _bar(name: str, value: float, note: str, *, is_ours: bool) -> Bar:
+    """Return a chart's bar of length `value`; our contenders get another colour (CSS class) than the rivals."""
     return Bar(name, [Box(0.0, max(0.0, value), "t-forward" if is_ours else "t-shared", note, inset=6)], note)
 
 

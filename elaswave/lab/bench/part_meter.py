@@ -49,6 +49,7 @@ def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
     if number is None or not hasattr(ctypes.CDLL(None), "syscall"):
         return None
     attributes = _ATTRIBUTES.pack(kind, _ATTRIBUTES.size, event, 0, 0, 0, _INHERITED | _ONLY_USER, 0, 0, 0)
+    # perf_event_open for this thread, on any CPU, in no group and without flags.
     handle = ctypes.CDLL(None, use_errno=True).syscall(number, attributes, 0, -1, -1, 0)
     return None if handle < 0 else lambda: int.from_bytes(os.read(handle, 8), "little")
 
@@ -61,7 +62,7 @@ class PartMeter:
         self._taken = dict.fromkeys(PARTS, 0)
         self._part = REST
         self._at = 0
-        self._unit = ""
+        self._unit = ""  # empty until `begin` chooses what to count
 
     def begin(self) -> None:
         """Count from now on; call it before this process has threads that compute."""

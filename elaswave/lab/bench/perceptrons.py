@@ -50,7 +50,7 @@ def make_optimizer(
 def state_multiple(setting: Setting, tasks: int) -> int:
     """Return how many numbers a setting keeps per weight, besides the weight.
 
-    For elastic weights that is as many as the paper keeps, without merging the springs.
+    EWC adds an anchor and an importance for each earlier task, as in its paper; online EWC has only one such pair.
     """
     of_optimizer = {"sgd": 0, "adam": 2, "adagrad": 1, "classp": 1}[setting.optimizer]
     if setting.strength is None:
@@ -119,7 +119,11 @@ _TUNED: Mapping[str, Mapping[str, Sequence[float]]] = {
 
 
 def _known(at: int) -> dict[str, Setting]:
-    """Return each contender's tuned setting for the stream at index `at` of `STREAMS`."""
+    """Return each contender's best hyperparameters for one stream of tasks, given by its index in `STREAMS`.
+
+    `_TUNED` lists each tuned value per stream. These are put into the contender's fixed setting, which is the first
+    item of its entry in `DRAWS`, the search space.
+    """
     chosen = {name: {key: values[at] for key, values in tuned.items()} for name, tuned in _TUNED.items()}
     return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in chosen.items()}
 
@@ -163,7 +167,7 @@ def follow(
     by_seed = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
     tasks = [_stacked(at) for at in zip(*(by_seed[seed] for seed in seeds), strict=True)]
     learner = make(tasks)
-    orders = [np.random.default_rng([4, seed]) for seed in seeds]
+    orders = [np.random.default_rng([4, seed]) for seed in seeds]  # 4 sets shuffling apart from other uses of a seed
     untrained = [_accuracies(learner, task) for task in tasks]
     rows = []
     for number, task in enumerate(tasks):
@@ -227,7 +231,7 @@ class Perceptrons:
         self._optimizer.zero_grad()
         loss_of(logits(self._weights, x), y).backward()
         if self._springs is not None:
-            self._springs.pull(self._weights)
+            self._springs.pull(self._weights)  # adds the gradient of EWC's penalty
         self._optimizer.step()
 
     def end_task(self, task: Task) -> None:
@@ -302,7 +306,7 @@ def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
         inputs.append(torch.baddbmm(weights[f"bias_{layer}"], inputs[-1], weights[f"weight_{layer}"]).relu())
     chances = logits(weights, x).double().softmax(-1)  # slopes are small differences
     by_class = chances[:, :, None] - torch.eye(chances.shape[-1])  # (lanes, samples, class taken as true, outputs)
-    slopes = (by_class * chances[..., None].sqrt()).float()  # so that their squares are weighted with the chances
+    slopes = (by_class * chances[..., None].sqrt()).float()  # weights their squares by the probabilities
     importances: dict[str, Tensor] = {}
     for layer in reversed(range(depth)):
         squares = slopes.square().sum(2)
@@ -325,7 +329,7 @@ FINALISTS = 4
 
 def candidate(contender: str, number: int) -> Setting:
     """Draw a contender's candidate setting `number`, counted from 0. The same arguments give the same setting."""
-    generator = np.random.default_rng([5, list(DRAWS).index(contender), number])
+    generator = np.random.default_rng([5, list(DRAWS).index(contender), number])  # 5 is an arbitrary tag
     fixed, bounds = DRAWS[contender]
     drawn = {name: float(np.exp(generator.uniform(*np.log(between)))) for name, between in bounds.items()}
     free_first = fixed.optimizer == "classp" and bool(generator.random() < 0.5)

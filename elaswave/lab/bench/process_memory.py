@@ -26,5 +26,6 @@ def peak_bytes() -> int:
 
 
 def _values(name: str) -> dict[str, int]:
+    """Return the sizes that the file /proc/self/`name` lists in kB, in bytes by field."""
     lines = [line.split() for line in (_PROC / name).read_text().splitlines()]
     return {words[0].rstrip(":"): int(words[1]) << 10 for words in lines if len(words) == 3 and words[2] == "kB"}

@@ -194,6 +194,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Return roughly how many seconds this bench takes."""
     return 60
 
 

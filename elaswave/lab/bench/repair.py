@@ -100,13 +100,14 @@ class Contestant:
         self.groups = groups_of(me.size)
         self.survivors = {name: [rank for rank in of if rank != self.lost] for name, of in self.groups.items()}
         self.repaired = {name: of for name, of in self.survivors.items() if self.lost in self.groups[name]}
+        # This rank's groups, beginning with those that lose a member.
         self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
         timeout = timedelta(seconds=TIMEOUT_S)
         self.store = dist.TCPStore("127.0.0.1", port, None, me.rank == 0, timeout, wait_for_workers=False)
         self.laps: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
         self.meshes = {name: mesh(me, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
         self.addresses = {name: self.me.exchange(links.address) for name, links in self.meshes.items()}
-        self._numbers = count(1)  # of epochs and stores
+        self._numbers = count(1)  # unique numbers for mesh epochs and store prefixes
 
     def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
         """Time every way of repair, and return the laps of each contender.
@@ -243,6 +244,7 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
     """
     port = free_port()
     measured = {}
+    # The last rank plays the failed one, and has no times.
     survivors = run_ranks(size, lambda me: Contestant(me, port).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
         repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)

@@ -100,6 +100,7 @@ STOPPED = "stopped by"  # begins a note of a result that is incomplete
 
 
 def holds(name: str, is_true: bool) -> Target:
+    """Return a yes-or-no target, which is met if `is_true`."""
     return Target(name=name, value=float(is_true), goal=HOLDS, met=is_true)
 
 
@@ -163,7 +164,7 @@ def as_table(result: Result) -> RenderableType:
         parts.append(_table("ratios of paired repetitions", ("ratio", "value"), rows))
     if result.targets:
         met = {True: "yes", False: "[bold]no[/bold]"}
-        shown = {HOLDS: lambda value: ""}
+        shown = {HOLDS: lambda value: ""}  # a yes-or-no target shows no value
         rows = [
             (t.name, "-" if t.value is None else shown.get(t.goal, _digits)(t.value), t.goal, met[t.met])
             for t in result.targets
@@ -198,6 +199,7 @@ def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
     """
 
     def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
+        """Return the grouping key of a (name, metrics) row: its prefix before a colon, and its metrics' names."""
         return item[0].rpartition(": ")[0], tuple(item[1])
 
     return [
@@ -230,12 +232,14 @@ class Progress:
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self._clock = clock
         self._out: TextIO | None = None
+        # `_paid_s` limits the rate of lines: each one advances it by `EVERY_S`, and it can't pass the present time.
         self._begun_s = self._paid_s = 0.0
-        self.latest = ""  # also if it wasn't printed
+        self.latest = ""  # the last message, even if it wasn't printed
         self.num_told = 0
         self.so_far: Callable[[], Result] | None = None
 
     def begin(self, out: TextIO) -> None:
+        """Start the bench's clock and print progress to `out` from now on, allowing a first burst of `LINES` lines."""
         self._out = out
         self.so_far = None
         self._begun_s = self._clock.monotonic()
@@ -249,6 +253,7 @@ class Progress:
         self.latest = what
         self.num_told += 1
         now = self._clock.monotonic()
+        # A token bucket: a line costs `EVERY_S` seconds, and quiet time saves up for at most `LINES` lines.
         paid_s = max(self._paid_s, now - LINES * EVERY_S) + EVERY_S
         if self._out is None or (paid_s > now and not always):
             return

@@ -116,19 +116,22 @@ class _ScheduleWriter:
         self.plan = plan
         self.step = 0
         self.num_faults = 0
-        self.leaving_until = 0
+        self.leaving_until = 0  # the last step in which a planned leave may still be under way
         self.members = set(range(workers))
         self.num_with_state = workers  # members that have the state which the step begins from
-        self.guest_ranks = set(range(workers - self.plan.guests, workers))
-        self.missing = set[int]()  # ranks that are lost, and nobody has been started for
-        self.coming = set[int]()  # ranks for which a worker has been started that may be a member or not
-        self.recovering = False  # this step begins with a recovery that no loss has caused
-        self.in_doubt = False  # somebody who comes may be lost on arrival, and then comes a step later
+        self.guest_ranks = set(range(workers - self.plan.guests, workers))  # ranks with a node of their own
+        self.missing = set[int]()  # failed ranks for which no replacement has been started
+        self.coming = set[int]()  # ranks whose new worker has been started, but may not have joined yet
+        self.recovering = False  # this step begins with a recovery from a join or a leave
+        self.in_doubt = False  # a new worker may be hit on arrival, which delays its rank by a step
         self.replaces_promptly = self.rng.random() < 0.6 or plan.standbys > 0
 
     @property
     def losses_allowed(self) -> int:
-        """The number of members that may fail in this step."""
+        """The number of members that may fail in this step.
+
+        Snapshots cover `copies` failures, one member with the state must survive, and a leave counts as one.
+        """
         return max(0, min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until))
 
     @property
@@ -143,7 +146,7 @@ class _ScheduleWriter:
         before = len(self.members)
         draw = self.rng.random()
         may_leave = self.guest_ranks & self.members and before > 2 and self.step > self.leaving_until
-        # only when no rank waits for its worker, which the newcomer could get in its stead
+        # No join while a rank awaits its replacement, as the newcomer could take that rank.
         may_join = not (self.missing or self.coming) and before < self.plan.workers + EXTRA_MAX
         if self.step == 1:
             if draw < START_SHARE and self.wanted:
@@ -223,13 +226,13 @@ class _ScheduleWriter:
         """
         point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
         pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
-        # a member that is lost between two steps may meet those that the step before was to lose
+        # A failure between two steps may coincide with those of the step before, so it gets only one victim.
         pair = pair and point is not StepPart.SNAPSHOT
         victims = self.rng.sample(sorted(self.members), 2 if pair else 1)
         self._add(victims[0], point)
         if pair:
             again = self.rng.random()
-            # in the recovery that the first causes, at the same point, or anywhere
+            # The second victim fails in the recovery from the first (55 %), at the same point (20 %), or elsewhere.
             other = self._phase() if again < 0.55 else point if again < 0.75 else self._part()
             self._add(victims[1], other)
         self.members -= set(victims)

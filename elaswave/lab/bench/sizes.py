@@ -45,7 +45,8 @@ def sized(config: Config, millions: float, workers: int, batches: int = 1) -> Co
     The micro-batches are short.
     """
     values = config.model_dump(mode="json")
-    squared, linear = 12 * LAYERS, 2 * config.model.vocabulary + TOKENS + 13 * LAYERS  # parameters by the width
+    # The model has squared * width^2 + linear * width parameters; the quadratic formula gives the width.
+    squared, linear = 12 * LAYERS, 2 * config.model.vocabulary + TOKENS + 13 * LAYERS
     width = (math.sqrt(linear**2 + 4e6 * squared * millions) - linear) / (2 * squared)
     values["model"] |= {"layers": LAYERS, "width": 4 * round(width / 4), "heads": 4, "sequence_length": TOKENS}
     values["training"] |= {"train_batch_size": workers * batches, "micro_batch_size": 1}

@@ -32,7 +32,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
-    steps = arguments.repetitions * (arguments.steps + 1) + 3
+    """Estimate the bench's run time in seconds, which is announced at its start. The constants are rough timings.
+
+    Each of the `--sizes` costs a start-up and the steps of two jobs, both of which grow with the millions of
+    parameters. Without sizes that sum is 0, and the time of the default jobs applies.
+    """
+    steps = arguments.repetitions * (arguments.steps + 1) + 3  # of each job, with its warm-up steps
     return (
         sum(8 + 0.3 * millions + 2 * steps * (0.02 + 0.012 * millions) for millions in arguments.sizes)
         or 5 + steps * 1.5
@@ -126,7 +131,7 @@ class Sender(LayersTrainer):
         shards = layers_of(self.job).shards
         settings = self.job.member.config.snapshot
         state_bytes = shards.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
-        sent_bytes = state_bytes + 4 * shards.optimizer.num_elements  # and the gradient
+        sent_bytes = state_bytes + 4 * shards.optimizer.num_elements  # the float32 gradient is sent in both modes
         return {"sent_per_worker_mib": sent_bytes * min(settings.copies, shards.layout.num_shards - 1) / 2**20}
 
 

@@ -80,6 +80,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: its start, the faults, and a quarter more for the reference run."""
     return 30 + 75 * arguments.minutes
 
 
@@ -130,7 +131,7 @@ def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, cou
         home = job.node_of(spared)
         ranks = sorted(rank for rank, pid in job.members.items() if last_act or pid != spared)
         kind = rng.choices(list(FAULT_KINDS), [weight for weight, _, _ in FAULT_KINDS.values()])[0]
-        victims = rng.sample(ranks, FAULT_KINDS[kind][1])
+        victims = rng.sample(ranks, FAULT_KINDS[kind][1])  # as many as this kind hits; none for a node's fault
         job.strike(kind, victims, rng.choice([node for node in job.nodes if last_act or node != home]), rng)
         counts[kind] += 1
         PROGRESS.tell(
@@ -171,11 +172,11 @@ class SoakJob:
         self._follower = Follower(folder)
         self._state = RunState()
         self._recorder = Recorder((JsonlSink(folder, node_id="soak"),), {"pid": os.getpid()})
-        self._commits: dict[int, list[float]] = {}
-        self._view_t = self._sample_at = 0.0
-        self._seen = set[int]()
-        self._epochs = set[int]()
-        self.digests: dict[int, str] = {}
+        self._commits: dict[int, list[float]] = {}  # the times of each worker's commits, by pid
+        self._view_t = self._sample_at = 0.0  # wall times of the last view and of the next sample
+        self._seen = set[int]()  # the pids of all workers that have been members
+        self._epochs = set[int]()  # the view numbers of the recoveries
+        self.digests: dict[int, str] = {}  # of the state, by step
         self.mismatches: set[int] = set()
         self.events: list[Mapping[str, Any]] = []
         self.samples: list[Sample] = []
@@ -186,6 +187,7 @@ class SoakJob:
 
     @property
     def recoveries(self) -> int:
+        """The number of recoveries so far, without the first one, which is the job's start."""
         return max(0, len(self._epochs) - 1)
 
     def start(self) -> None:
@@ -274,6 +276,7 @@ class SoakJob:
         """Wait until all ranks have a worker, and each of these has committed steps since then."""
 
         def whole() -> bool:
+            """Return whether all ranks have committed `ALIVE_AGAIN` steps since the fault and the last view."""
             start = max(since, self._view_t)
             last = [self._commits.get(pid, [])[-ALIVE_AGAIN:] for pid in self.members.values()]
             return len(last) == NODES * WORKERS and all(len(ts) == ALIVE_AGAIN and ts[0] > start for ts in last)
@@ -287,7 +290,7 @@ class SoakJob:
         victims = {rank: members[rank] for rank in ranks}
         if not ranks:
             victims = {rank: pid for rank, pid in members.items() if self.node_of(pid) == node}
-        if kind not in (LEAVE, FREEZE):  # whoever is lost by these is lost without a fault
+        if kind not in (LEAVE, FREEZE):  # these must not cost a worker, so a failure after them counts as unplanned
             for rank, pid in victims.items():
                 step = max(self.digests, default=0) + 1
                 self._recorder.emit(FaultInjected, what=kind, target_rank=rank, target_pid=pid, step=step, phase=None)
@@ -295,7 +298,7 @@ class SoakJob:
             if number and kind is AGAIN:
                 time.sleep(RECOVERY_S * rng.random())
             with suppress(ProcessLookupError):
-                os.kill(pid, FAULT_KINDS[kind][2])
+                os.kill(pid, FAULT_KINDS[kind][2])  # this kind's signal
         if kind is FREEZE:
             time.sleep(0.3 * LEASE_S)
             os.kill(next(iter(victims.values())), signal.SIGCONT)
@@ -307,9 +310,9 @@ class SoakJob:
 
     def _replace(self, kind: str, node: str, workers: set[int]) -> None:
         """Signal a node's agent, wait until the others go on without it, and start a new node if it has ended."""
-        self._started.signal(node, FAULT_KINDS[kind][2])
+        self._started.signal(node, FAULT_KINDS[kind][2])  # this kind's signal
         self.until(lambda: not workers & {*self.members.values()}, f"{kind}: the others go on")
-        if kind is PAUSE:  # it wakes up to a job that has gone on without it; one that led gives way, and stays
+        if kind is PAUSE:  # the agent wakes up to find itself dropped from the job, and rejoins or ends
             self._started.signal(node, signal.SIGCONT)
 
         def over() -> bool:

@@ -71,6 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds: about four for each worker in each repetition."""
     return 4 * arguments.workers * arguments.repetitions
 
 

@@ -58,6 +58,7 @@ class Scale:
 
 class Pictures:
     def __init__(self) -> None:
+        """Load scikit-learn's digit images, scale their grey values to 0..1, and render them in every style."""
         images, digits = scikit_learn("datasets").load_digits(return_X_y=True)
         self.digits = torch.from_numpy(digits).long()
         plain = torch.from_numpy(images / 16).float().view(-1, 1, SIDE, SIDE)
@@ -96,6 +97,7 @@ class SmallEncoders(nn.Module):
 
 
 def tokenize(texts: Sequence[str]) -> dict[str, Tensor]:
+    """Turn texts such as "thick 7" into (style, digit) indices. The word for any digit gets the index `DIGITS`."""
     words = [text.split() for text in texts]
     numbers = [(STYLES.index(style), DIGITS if digit == ANY else int(digit)) for style, digit in words]
     return {"input_ids": torch.tensor(numbers)}
@@ -220,6 +222,7 @@ def _learn_words(encoders: SmallEncoders, pictures: Pictures, steps: int, genera
     optimizer = torch.optim.Adam([*encoders.parameters(), warmth], 2e-3)
     for _ in range(steps):
         images, style, digit = pictures.draw(128, 0.08, generator)
+        # Some captions leave out the digit (40 %) or else the style (15 %); the index after the last means "any".
         silent = torch.rand((2, 128), generator=generator)
         said_digit = torch.where(silent[0] < 0.4, DIGITS, digit)
         said_style = torch.where((silent[1] < 0.15) & (said_digit < DIGITS), len(STYLES), style)
@@ -262,7 +265,7 @@ def _learn_to_judge(
 
 def _judge(classes: int, hidden: int = 1) -> nn.Module:
     """Build a perceptron from an image's pixels to `classes` logits, with `hidden` hidden layers."""
-    slope = 0.2 if hidden > 1 else 0.0
+    slope = 0.2 if hidden > 1 else 0.0  # leaky in the GAN's deeper critic, a plain ReLU in the classifiers
     inner = [part for _ in range(hidden - 1) for part in (nn.Linear(128, 128), nn.LeakyReLU(slope))]
     return nn.Sequential(nn.Linear(PIXELS, 128), nn.LeakyReLU(slope), *inner, nn.Linear(128, classes))
 
@@ -364,7 +367,7 @@ class Thickener:
 
     def __init__(self, config: Model) -> None:
         encoders, self._source, wording = load(config.base)
-        # For micro-batches of 4. No worker has the weights of all layers, which springs would need.
+        # The weights suit micro-batches of 4. There is no EWC term, as no worker has the parameters of all layers.
         objective = Objective(covariance=1.0, elastic=0.0, relation=1.0, reach=0.0)
         self._restyling = Restyling(self._source, encoders, wording, objective)
 
@@ -381,7 +384,7 @@ class Thickener:
 
 class Latents:
     def __init__(self, config: Config) -> None:
-        self._source = load(config.model.base)[1]
+        self._source = load(config.model.base)[1]  # the generator, whose mapping network makes the latents
 
     def __len__(self) -> int:
         return LATENTS
@@ -401,7 +404,7 @@ class Latents:
 def _layer(linear: nn.Module, activation: nn.Module) -> nn.Sequential:
     """Return a trainable copy of a layer with a little noise on its weights.
 
-    Where the copy equals the original, no direction has a gradient.
+    The loss is on the direction in which images change, and has no gradient while the copy equals the original.
     """
     if not isinstance(linear, nn.Linear):
         raise TypeError(f"{type(linear).__name__}: a synthesis network has linear layers, each with an activation")

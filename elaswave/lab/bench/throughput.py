@@ -71,6 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
+    """Estimate the bench's run time in seconds, from rough times of the real jobs, or of the simulation's parts."""
     if arguments.jobs:
         return sum(180 if JOB_GRIDS[name].stages > 1 else 80 for name in arguments.jobs)
     return 30 + 30 * (not arguments.no_emulation) + 240 * (not arguments.no_pacing)

@@ -59,6 +59,7 @@ class Emulated:
 
     @property
     def accepted(self) -> bool:
+        """Whether the machine has kept the modelled pace closely enough for this measurement to count."""
         return self.overshoot <= OVERSHOOT_MOST
 
     @property
@@ -101,6 +102,8 @@ def emulate(
     for name, (policy, config, plan) in jobs.items():
         losses = {number: loss for rank in ranks for number, loss in rank[name]["losses"].items()}
         tries = zip(*(rank[name]["tries"] for rank in ranks), strict=True)
+        # Take the try whose worst worker has overrun least. Each row is (step time, overshoot), and all have the same
+        # time.
         overshoot, measured = min((max(overshoot for _, overshoot in rows), rows[0][0]) for rows in tries)
         simulated = step_time(plan, profile, config.parallelism, machine, staggered=policy.staggered)
         by_policy[name] = Emulated(measured=measured, simulated=simulated, losses=losses, overshoot=overshoot)
@@ -131,7 +134,7 @@ def _tries(
     sharers = {other for bucket in own_buckets for other in bucket.members}
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
-    for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # links are opened in the first
+    for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # an unpaced first pass opens the connections
         group = TimedGroup(real, machine.message, profile.costs, pace_s, me.meet())
         ends = list[float]()
         group.begin(operations)
@@ -163,8 +166,8 @@ class TimedGroup:
         self._message = message
         self._unit_s = unit_s
         self._zero_s = zero_s
-        self._total = list(accumulate(costs, initial=0.0))
-        self._stops: dict[tuple[int, int], int] = {}
+        self._total = list(accumulate(costs, initial=0.0))  # the cumulative cost up to each layer
+        self._stops: dict[tuple[int, int], int] = {}  # an operation's end layer, by (micro-batch, first layer)
 
     def begin(self, operations: Sequence[Operation]) -> None:
         """Note the last layer of each of this member's operations, from which `span` computes their costs."""
@@ -240,4 +243,4 @@ class _Stamped(PendingMessage):
         self.tensor = tensor
         self.room = room
         self.inner = inner
-        self.done = True
+        self.done = True  # so that the pipeline moves no other work into the wait for this message

@@ -108,6 +108,7 @@ class MiniatureJob(LoggedJob):
             super()._observe(event)
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+        """SIGKILL only these workers, as their node is a thread of this process; return the first kill's wall time."""
         return min(processes.send(pid, signal.SIGKILL) for pid in pids.values())
 
     def _add_worker(self, processes: Processes) -> None:

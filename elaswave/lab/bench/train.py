@@ -100,6 +100,7 @@ def deepspeed(worker: Worker) -> None:
     if (folder / ("latest_universal" if universal else "latest")).exists():
         engine.load_checkpoint(str(folder))
     save = partial(engine.save_checkpoint, str(folder))
+    # Reusing a few tags bounds the disk space of the checkpoints.
     for step in worker.steps(engine.global_steps, lambda step: save(tag=f"step-{step % 4}")):
         for micro_batch in worker.micro_batches:
             engine.backward(worker.workload.loss(engine, step, micro_batch))
@@ -222,7 +223,8 @@ def fsdp(worker: Worker) -> None:
     model = worker.workload.shard()
     optimizer = worker.workload.optimizer(model, fused=True)
     folder = worker.folder / CHECKPOINTS
-    done = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)  # written last
+    # The newest complete checkpoint: torch writes `.metadata` last.
+    done = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)
     trained_only = StateDictOptions(ignore_frozen_params=True, strict=False)
     if done:
         weights, moments = get_state_dict(model, optimizer, options=trained_only)

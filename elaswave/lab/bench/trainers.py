@@ -81,10 +81,10 @@ class LayersTrainer:
     def figures(self) -> dict[str, float | None]:
         """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""
         shards = layers_of(self.job).shards
-        kept_bytes = shards.optimizer.state().raw.nbytes  # the other version
+        kept_bytes = shards.optimizer.state().raw.nbytes  # the previous version of its own shard
         for copy in shards.pool.copies.values():
             kept_bytes += 2 * copy.state(copy.versions[0]).raw.nbytes  # a whole version, and room for the next
-            kept_bytes += 4 * copy.num_elements  # the gradient that this can be computed from
+            kept_bytes += 4 * copy.num_elements  # the float32 gradient from which the next version can be computed
         return {"loss": self.job.loss, "snapshots_mib": kept_bytes / 2**20}
 
 
@@ -134,12 +134,14 @@ def _resnet() -> tuple[nn.Module, TensorDataset, int]:
 
 
 def _transformer() -> tuple[nn.Module, TensorDataset, int]:
+    """Return a small language model, random tokens with their successors as targets, and the batch size."""
     model = Words(512, 256, 6, 128)
     texts = torch.randint(0, 512, (256, 129))
     return model, TensorDataset(texts[:, :-1], texts[:, 1:]), 4
 
 
 def _sharded() -> tuple[nn.Module, TensorDataset, int]:
+    """Return the small language model sharded by FSDP2, its data set, and the batch size."""
     warnings.filterwarnings("ignore", message="FSDP2-wrapped module .* returned a view")  # nothing changes it in place
     model, data, batch_size = _transformer()
     for module in (*model.get_submodule("layers.layers").children(), model):
@@ -177,7 +179,7 @@ def _build_loop(name: str, *, fused: bool = True) -> tuple[Any, DataLoader, torc
     """Return the model, loader and optimizer of the workload `name`, seeded alike for all contenders."""
     torch.manual_seed(0)
     model, data, batch_size = WORKLOADS[name]()
-    # weights hardly move: others would change how long a step takes
+    # The tiny learning rate keeps the weights nearly constant, as their values can change the step time on a CPU.
     return model, DataLoader(data, batch_size), torch.optim.AdamW(model.parameters(), lr=1e-5, fused=fused)
 
 
@@ -208,7 +210,9 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigure
     model, loader, optimizer = _build_loop(name, fused=not (exact and name in SHARDED_MODELS))
     job.keep(model, optimizer)
     trained = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-    if isinstance(model, FSDPModule):  # weights and moments, of which each worker has a part, and copies
+    # A sharded worker keeps two versions of its own shard and of each neighbour's, at 12 bytes per parameter (weight
+    # and two moments). Otherwise exact gradient sums take 8 bytes per parameter.
+    if isinstance(model, FSDPModule):
         states = 2 * (1 + min(config.snapshot.copies, workers - 1)) / workers
         kept = {"snapshots_mib": states * 12 * trained / 2**20}
     else:

@@ -122,7 +122,7 @@ def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, st
 
 def _block(trainer: TurnTaker, steps: int) -> Lap:
     """Warm up, time `steps` steps, and return the wall and CPU milliseconds per step with the trainer's own figures."""
-    trainer.steps(WARM_UP_STEPS)  # caches hold the memory of the job before
+    trainer.steps(WARM_UP_STEPS)  # the CPU caches still hold the previous contender's data
     start = time.monotonic()
     cpu_s = time.process_time()
     trainer.steps(steps)

@@ -58,12 +58,14 @@ class Meter:
         self._path.parent.mkdir(exist_ok=True)
         self._counts = Counter(messages=0, report_bytes=0)
         self._peers = set[str]()
-        torch_group.POLL_S = POLL_S_PER_WORKER * int(os.environ["WORLD_SIZE"])  # they share the cores of one machine
+        torch_group.POLL_S = POLL_S_PER_WORKER * int(
+            os.environ["WORLD_SIZE"]
+        )  # many workers on few cores poll less often
         send = Link.send
         on_frame = Inbox.on_frame
 
         def counted_send(link: Link, header: bytes, payload: memoryview | None = None) -> None:
-            self._count(link, header[0], len(header))
+            self._count(link, header[0], len(header))  # a header's first byte is the frame's kind
             send(link, header, payload)
 
         def counted_frame(inbox: Inbox, link: Link, frame: Frame, payload: Any) -> None:
@@ -137,6 +139,7 @@ def contender_name(kind: str, num_workers: int) -> str:
 
 
 def duration_s(num_workers: int) -> float:
+    """Estimate roughly how many seconds all kinds of jobs take; sharing one machine makes that quadratic in workers."""
     return len(KINDS) * (10 + num_workers**2 / 50)
 
 

@@ -128,6 +128,7 @@ def _train(starter: Starter, folder: Path, sizes: tuple[int, int], steps: int) -
 
 
 def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
+    """Return the Python arguments of a worker, for `sizes` (model width, batch size) and one further setting."""
     return [
         "-m",
         SCRIPT,
@@ -148,8 +149,9 @@ def _cost_of_checks(history: History) -> float:
     steps = [
         (bool(commit.rechecked), commit.t - before.t)
         for before, commit in pairwise(commits)
-        if commit.step.bit_count() > 1  # the others compute a batch twice in any case
+        if commit.step.bit_count() > 1  # steps 1, 2, 4, 8, ... compute a batch twice in any case
     ]
+    # Neighbouring steps of which exactly one is checked, with the unchecked one first.
     pairs = [sorted(pair) for pair in pairwise(steps) if pair[0][0] != pair[1][0]]
     if not pairs:
         raise BenchError("too few steps to compare checked ones with others")

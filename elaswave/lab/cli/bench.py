@@ -53,8 +53,10 @@ def run(argv: Sequence[str]) -> int:
     """Run a benchmark and print its results; returns 0 if it was measured, 128+N if signal N has stopped it."""
     args = _parse(argv)
     added = bootstrap.worker_variables(os.environ)
-    if added and sys.argv[1:] == ["bench", *argv]:  # else this process does more than to run this benchmark
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})  # for all contenders
+    # Restart with the workers' hash seed and allocator setting, so that all contenders inherit them; but not if another
+    # program has called this function.
+    if added and sys.argv[1:] == ["bench", *argv]:
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})
     from rich.console import Console
 
     from elaswave.lab.bench.result import PROGRESS, as_json, as_table, machine

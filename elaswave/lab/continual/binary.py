@@ -39,6 +39,7 @@ def divergence_slope(field: Tensor, prior: Tensor, beta: float) -> Tensor:
 
 
 def log_cosh(x: Tensor) -> Tensor:
+    """Return log(cosh(x)), in a form that doesn't overflow for large values."""
     return x.abs() + torch.nn.functional.softplus(-2 * x.abs()) - math.log(2)
 
 
@@ -58,7 +59,7 @@ def preactivation(x: Tensor, field: Tensor, beta: float, noise: Tensor) -> Tenso
 def beta_at(step: int, anneal_steps: int, top: float = 10.0) -> float:
     """Return the inverse temperature of a step, counted from 1.
 
-    It rises over `anneal_steps` steps and then stays; without such steps it is 1.
+    It rises from a tenth of `top` to nearly `top` over `anneal_steps` steps, and stays there. Without them it is 1.
     """
     return top * math.tanh(0.1 + 2 * min(step, anneal_steps) / anneal_steps) if anneal_steps else 1.0
 

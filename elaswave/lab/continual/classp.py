@@ -58,7 +58,9 @@ class CLASSP(ByParameter):
             gradient = gradient.add(weight, alpha=group["weight_decay"])
         later = group["later_threshold"]
         if threshold := group["threshold"] if is_first_task or later is None else later:
-            is_large = (gradient.square() - threshold).sign().clamp(min=0.0)  # NaN stays in the product
+            is_large = (
+                (gradient.square() - threshold).sign().clamp(min=0.0)
+            )  # a mask of 0 and 1; a NaN gradient stays NaN
             gradient = gradient * is_large
         if power == 2:
             total.addcmul_(gradient, gradient)

@@ -22,9 +22,9 @@ Spring = tuple[Tensor, Tensor]  # importance and anchor
 
 
 def joined(spring: Spring | None, added: Tensor, weight: Tensor, *, online: bool) -> Spring:
-    """Merge an earlier spring with a new one of importance `added`, anchored at the current weight.
+    """Merge a weight's earlier EWC penalty with a new one of importance `added`, anchored at the current weight.
 
-    A spring is an (importance, anchor) pair. With `online`, the merged spring is anchored at the current weight.
+    Each is an (importance, anchor) pair. The merged anchor is their weighted mean; with `online`, the current weight.
     """
     held, anchor = spring or (torch.zeros_like(added), weight)
     importance = held + added
@@ -131,9 +131,9 @@ class EWC:
     """Elastic weight consolidation for plain named tensors and given importances, for experiments without a job."""
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
-        """Start without any springs.
+        """Start without a penalty; `springs` will hold each parameter's (importance, anchor) pair.
 
-        `online`: hold weights where the last task left them; otherwise every task pulls to where it has been.
+        With `online`, weights are pulled to where the last task left them; otherwise every task pulls to its own end.
         """
         self.strength = strength
         self._online = online
@@ -157,7 +157,7 @@ class EWC:
     def pull(self, parameters: Mapping[str, Tensor]) -> None:
         """Add the penalty's gradient to that of each parameter, after the reduction and before the optimizer's step.
 
-        Never before a sum over ranks: there it would count once for each.
+        Before the reduction, the penalty would be counted once for each rank.
         """
         for name, (importance, anchor) in self.springs.items():
             gradient = parameters[name].grad

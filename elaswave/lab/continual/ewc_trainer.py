@@ -62,6 +62,7 @@ def _host(optimizer: Any, ewc: Penalty) -> None:
     kind = type(optimizer)
 
     def state_dict() -> dict[str, Any]:
+        """Return the optimizer's state with the importances, unless a later optimizer stores those by now."""
         state = kind.state_dict(optimizer)
         return {**state, KEY: ewc.state_dict()} if _hosts[ewc]() is optimizer else state
 
@@ -113,7 +114,7 @@ class _KeepingImportances(Trainer):
             why = "holds the weights of another model than the Trainer's; make it for that one, without model_init"
             raise ConfigError("ewc", type(self.ewc).__name__, why)
         optimizer = super().create_optimizer(*args, **more)
-        self.ewc.load_state_dict(self.ewc.state_dict())  # whole importances are sharded now, too
+        self.ewc.load_state_dict(self.ewc.state_dict())  # reloading shards the importances like their parameters
         _host(self.optimizer, self.ewc)
         return optimizer
 
@@ -186,7 +187,7 @@ class _Measurement(_KeepingImportances):
         super().__init__(trainer.model, arguments, collate, samples, job=trainer._given_job, ewc=trainer.ewc)
         self._trainer = trainer
         self._num_samples = len(samples)
-        self.accelerator.scaler = None  # squares would have the square of its factor
+        self.accelerator.scaler = None  # a loss scale would be squared along with the gradients
         self.remove_callback(PrinterCallback)
 
     def _set_signature_columns_if_needed(self) -> None:

@@ -108,7 +108,8 @@ class Fisher:
         self._keep_in(job)
         loader = DataLoader(samples, batch_size=1, collate_fn=collate)
         for step in job.steps(loader, batches_per_step=samples_per_step):
-            with self.measuring():  # between steps, snapshots and checkpoints find frozen weights frozen
+            # Entered anew in each step, so that snapshots and checkpoints see frozen weights as frozen.
+            with self.measuring():
                 for batch in step:
                     of_sample = loss(batch)
                     backward_squared(job, of_sample)
@@ -120,7 +121,8 @@ class Fisher:
 
         A job sums only the gradients of its optimizers' parameters, so the others get an optimizer that never steps.
         """
-        loop_of(job).close_left_step()  # the state of the step before a `break` must not have what is kept only now
+        # First finish a step that the script has left by `break`: its state must not include what is kept below.
+        loop_of(job).close_left_step()
         kept = loop_of(job).kept
         names = kept.names_by_id()
         parameters = self.parameters()

@@ -79,6 +79,7 @@ class EpisodicMemory:
         for weight, bias in zip(weights[1:], biases[1:], strict=True):
             hidden.append(output.relu_())
             output = functional.linear(hidden[-1], weight.T, bias)
+        # A backward pass by hand, which keeps the tasks apart; it starts with the cross entropy's gradient.
         slope = (output.softmax(-1) - functional.one_hot(classes, output.shape[-1])) / samples
         backwards = []
         for weight, layer_input in zip(reversed(weights[1:]), reversed(hidden), strict=True):
@@ -112,6 +113,7 @@ class _SparseRows:
     """
 
     def __init__(self, blocks: Tensor, *, diagonal: bool) -> None:
+        """Store the (matrices, rows, columns) `blocks` as one CSR matrix: stacked, or along its `diagonal`."""
         block, row, column = blocks.nonzero(as_tuple=True)
         lengths = blocks.count_nonzero(2).flatten()
         self._values = blocks[block, row, column]
@@ -119,6 +121,7 @@ class _SparseRows:
         self._starts = lengths.cumsum(0) - lengths
 
     def times(self, matrix: Tensor) -> Tensor:
+        """Return the product of this sparse matrix and a dense `matrix`."""
         # a weighted sum of rows is a sparse product, and this kernel is twice as fast as that of torch.sparse
         return functional.embedding_bag(
             self._columns, matrix.detach(), self._starts, mode="sum", per_sample_weights=self._values

@@ -113,7 +113,7 @@ def semantic_variations(
 def variations(target: Tensor, offsets: Tensor) -> Tensor:
     """Return variations of a text's embedding `target`, (width,): one in the direction of each row of `offsets`.
 
-    Each is as far from the embedding as that is long. The result is (variations, width).
+    Each lies at a distance of `target`'s own norm from it. The result is (variations, width).
     """
     return target + target.norm() * functional.normalize(offsets, dim=1)
 
@@ -258,8 +258,8 @@ class Restyling:
         self._encoder = encoder
         self._to_pixels = to_pixels
         self._objective = objective or Objective()
-        self._texts = wording.changes
-        self._springs = EWC(2 * self._objective.elastic)  # the paper's penalty has no half
+        self._texts = wording.changes  # row 0 is the wanted change of the text, the others are its variations
+        self._springs = EWC(2 * self._objective.elastic)  # `EWC` halves its penalty, and the paper doesn't
         if not self._objective.elastic:
             return
         latents = list(fisher_latents)

@@ -124,7 +124,7 @@ class ElasticAdapters(Penalty):
         # B A - B0 A0, written so that it is exactly zero at the anchor
         left = torch.cat([up - anchor_up, anchor_up], 1)
         right = torch.cat([down, down - anchor_down])
-        change = torch.mm(left, right, out=torch.empty_like(importance))  # transposed in memory if that is
+        change = torch.mm(left, right, out=torch.empty_like(importance))  # in the same memory layout as `importance`
         return down, up, change.mul_(adapter.layer.scaling[adapter.name]), importance
 
     @torch.no_grad()

@@ -33,6 +33,7 @@ PixelMap = Callable[[int, int], Tensor]
 
 
 def permutation(seed: int, number: int) -> Tensor:
+    """Return the random order of pixels of task `number`. The 6 sets it apart from other uses of the seed."""
     return torch.from_numpy(np.random.default_rng([6, seed, number]).permutation(PIXELS))
 
 
@@ -63,6 +64,7 @@ def stream(pixel_map: PixelMap, seed: int, tasks: int = TASKS) -> list[Task]:
 
 
 def _task(pixel_map: PixelMap, seed: int, number: int) -> Task:
+    """Return task `number`: its training images and the seed's test images, rearranged and scaled to 0..1."""
     train_x, train_y = training_images(pixel_map, seed, number)
     test_x, test_y = _mapped(split(seed)[1], pixel_map(seed, number))
     return Task(train_x=train_x / WHITE, train_y=train_y, test_x=test_x / WHITE, test_y=test_y)
@@ -70,6 +72,7 @@ def _task(pixel_map: PixelMap, seed: int, number: int) -> Task:
 
 def training_images(pixel_map: PixelMap, seed: int, number: int) -> tuple[Tensor, Tensor]:
     """Return one task's training images, as (TRAIN_IMAGES, PIXELS) uint8 grey values, and their digits."""
+    # Drawn from the training part of the split; the 8 sets this draw apart from other uses of the seed.
     drawn = np.random.default_rng([8, seed, number]).choice(split(seed)[0], TRAIN_IMAGES, replace=False)
     return _mapped(drawn, pixel_map(seed, number))
 

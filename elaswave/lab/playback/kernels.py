@@ -52,13 +52,13 @@ def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
     if name in WRITE_ONLY:
         return bytes_of(result)
     if name in COPIES:
-        return bytes_of(arguments[:2])
+        return bytes_of(arguments[:2])  # target and source
     if name in ("all_gather_copy_in", "split_with_sizes_copy"):
         return 2 * bytes_of(arguments[0])
     if name in ("embedding", "index"):
         return 2 * bytes_of(result)
     if name == "index_copy_":
-        return 2 * bytes_of(arguments[3])
+        return 2 * bytes_of(arguments[3])  # the source rows, read and written
     if name == "nll_loss_forward":  # reads one value of each row
         return 2 * bytes_of(arguments[1])
     if name.startswith("_fused_adam"):  # writes all that it reads, but the gradients
@@ -97,6 +97,7 @@ def _on_host(like: torch.Tensor) -> torch.Tensor:
 
 
 def _made_up(tensor: torch.Tensor) -> float:
+    """Return the value that stands in for any element read from the simulated device, which holds no data."""
     return MADE_UP if tensor.is_floating_point() else 0
 
 
@@ -108,7 +109,7 @@ class KernelRecorder(TorchDispatchMode):
         self._trace = trace
         self._is_muted = False
         self._pinned = WeakSet[torch.UntypedStorage]()
-        self._results = dict[Hashable, Any]()  # torch takes long to compute shapes
+        self._results = dict[Hashable, Any]()  # meta results by operation and arguments, as torch infers shapes slowly
 
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
@@ -134,13 +135,13 @@ class KernelRecorder(TorchDispatchMode):
         """
         if DTensor in types:
             self._trace.host_calls += not self._is_muted
-            return NotImplemented  # it comes back with the local tensors
-        counter = sys.getprofile()  # as `uncounted`, whose own calls would be counted for every operation
+            return NotImplemented  # DTensor then dispatches it again, with local tensors
+        counter = sys.getprofile()  # pauses the call counter inline: calling `uncounted` would itself count
         sys.setprofile(None)
         try:
             if types or func.namespace != "_c10d_functional" or func.overloadpacket.__name__ in WITHOUT_KERNEL:
                 return self._record(func, types, args, dict(kwargs or {}))
-            with self:  # on this device torch would only compute shapes, and ask no process group
+            with self:  # run a collective's generic kernel, as its meta kernel would call no process group
                 sys.setprofile(counter)
                 result = func._op_dk(torch.DispatchKey.CompositeExplicitAutograd, *args, **kwargs or {})
                 sys.setprofile(None)
@@ -176,7 +177,7 @@ class KernelRecorder(TorchDispatchMode):
         """Record a device operation as a wait, a collective, a kernel or a mere call, and return a dummy result."""
         if name in ("_local_scalar_dense", "equal"):
             self._trace.wait(name)
-            return name == "equal" or _made_up(args[0])
+            return name == "equal" or _made_up(args[0])  # all tensors count as equal
         if func.namespace == "c10d":
             self._exchange(name.strip("_"), args)
             return func(*args, **options)
@@ -198,6 +199,8 @@ class KernelRecorder(TorchDispatchMode):
         size = max(map(bytes_of, tensors_in(args)), default=0)
         group = next(dist.ProcessGroup.unbox(value) for value in args if isinstance(value, torch.ScriptObject))
         ranks = dist.get_process_group_ranks(group)
+        # In an all-to-all, this rank's own part stays local. An all-reduce moves its bytes twice: to reduce, and to
+        # gather.
         if "alltoall" in name:
             self._trace.launch(Kind.SHIFT, Kind.SHIFT, size * (1 - 1 / len(ranks)), ranks=ranks[1:])
         else:
@@ -227,11 +230,16 @@ class KernelRecorder(TorchDispatchMode):
         is_asynchronous = options.get("non_blocking", False)
         moved = torch.empty(tensor.shape, dtype=options.get("dtype") or tensor.dtype, device=DEVICE)
         if target.type != DEVICE.type:
-            moved = self._allocate(moved, is_pinned=is_asynchronous)  # torch pins it then
+            moved = self._allocate(moved, is_pinned=is_asynchronous)  # as torch does for a non-blocking copy
         return self._copy_across(moved, tensor, is_asynchronous)
 
     def _copy_across(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
-        """Record copies between host and device, and the host's waits for blocking copies and for pageable memory."""
+        """Record copies between host and device in the trace, with the waits that they would cause on a real GPU.
+
+        "Meta" tensors stand for the GPU's. They have no values, so a small host target is filled with a placeholder. A
+        copy to pageable memory, or a large one from it, is staged by the driver: it blocks the host, and its bytes are
+        charged to the host instead of the bus.
+        """
         trace = self._trace
         for target, source in zip(tensors_in(targets), tensors_in(sources), strict=True):
             on_host = source if target.is_meta else target
@@ -245,7 +253,7 @@ class KernelRecorder(TorchDispatchMode):
                 trace.wait("blocking copy")
             if is_staged:
                 trace.block_host(Kind.HOST_COPY, "copy to or from pageable memory", on_host.nbytes)
-        return targets if isinstance(targets, torch.Tensor) else None
+        return targets if isinstance(targets, torch.Tensor) else None  # as `copy_` and `_foreach_copy_` return
 
     # -- the host ------------------------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
 
 
 def _normalize(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
+    """Apply RMSNorm, computed in float32."""
     wide = x.float()
     scale = (wide.square().mean(-1, keepdim=True) + NORM_EPSILON).rsqrt()
     return (wide * scale).to(COMPUTED_IN) * own_part(weight).to(COMPUTED_IN)
@@ -40,6 +41,7 @@ def _repeat(x: torch.Tensor, heads: int) -> torch.Tensor:
 
 
 def _rotate(x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
+    """Apply the rotary position embedding; `angles` are complex numbers, one for each pair of elements."""
     pairs = torch.view_as_complex(x.float().unflatten(-1, (-1, 2)))
     return torch.view_as_real(pairs * angles).flatten(3).type_as(x)
 
@@ -96,7 +98,7 @@ class Block(nn.Module):
 
 def _selective_contexts() -> Any:
     """Return contexts for activation checkpointing that save attention and every second matrix product."""
-    products = [0, 0]  # so far in the first computation, and in the second
+    products = [0, 0]  # matrix products so far: in the forward pass, and in the recomputation
 
     def policy(context: Any, operation: Any, *_: Any, **__: Any) -> CheckpointPolicy:
         is_saved = operation is torch.ops.aten._scaled_dot_product_flash_attention.default
@@ -127,6 +129,7 @@ class Llama(nn.Module):
         for block in self.blocks:
             x = block(x, angles)
         logits = _project(self._tensor.gather(_normalize(x, self.norm)), self.head)
+        # A loss over a sharded vocabulary needs these all-reduces, each of one value per token.
         for _ in range(SUMS_OF_LOSS if self._tensor.size > 1 else 0):
             self._tensor.add_up(ids.new_empty(ids.shape, dtype=torch.float32))
         return cross_entropy(logits.flatten(0, 1).float(), ids.flatten())

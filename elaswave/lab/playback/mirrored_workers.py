@@ -62,6 +62,7 @@ class MirroredGroup(Group):
         self._exchange("broadcast", x)
 
     def all_reduce(self, x: torch.Tensor, out: torch.Tensor | None = None) -> None:
+        """Record the exchange, and sum as if every worker had this worker's `x`, unless `x` is large."""
         if self._exchange("all_reduce", x):
             torch.mul(x, self.size, out=x if out is None else out)
 
@@ -73,29 +74,35 @@ class MirroredGroup(Group):
                 out.view(-1).numpy()[start : start + size] = x.view(-1).numpy()[:size]
 
     def reduce_bytes(self, value: bytes, merge: Merge) -> bytes:
+        """Record the exchange, and return `merge` of this worker's value, repeated for every worker."""
         self._exchange("reports")
-        with uncounted():  # the workers of a tree share this, in the time of the agreement
+        with uncounted():  # the merge's time is part of the exchange's modelled time
             return merge([value] * self.size, True)
 
     def exchange_notes(self, note: bytes, receivers: Sequence[int], senders: Sequence[int]) -> list[bytes]:
+        """Record the cost of a message, and return this worker's own `note` as that of every sender."""
         TRACE.block_host(Kind.HOST_COPY, "message over the links", len(note))
         return [note] * len(senders)
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+        """Record a reduce-scatter of `x`, and yield a function for fetching its blocks that does nothing."""
         self._exchange("reduce_scatter", x)
         yield lambda out: None
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+        """Send nothing, and return a completed handle; the cost of a message is recorded in `irecv`."""
         handle = PendingMessage(self.members[dst])
         handle.done = True
         return handle
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
+        """Record the cost of a message, and return a completed handle, as `isend` does; `tensor` stays unchanged."""
         TRACE.block_host(Kind.HOST_COPY, "message over the links", tensor.nbytes)
         return self.isend(tensor, src)
 
     def _all_can_read(self) -> bool:
+        """Return False: the simulated workers can't read each other's memory directly."""
         return False
 
 
@@ -103,15 +110,18 @@ class MirroredMesh(mesh.Mesh):
     """A mesh that opens no connections, and records its waits for the device."""
 
     def request_link(self, peer: str) -> None:
+        """Do nothing, as the other workers are only simulated."""
         pass
 
     def _wait_until_linked(self, peers: Collection[str]) -> None:
+        """Return at once, as the other workers are only simulated."""
         pass
 
     def await_device(self, event: torch.Event) -> None:
         event.synchronize()
 
     def wait(self, done: Callable[[], bool], *arguments: Any, **options: Any) -> None:
+        """Wait as a real mesh does, and record each query of a GPU event meanwhile as a wait of the host."""
         with polling():
             super().wait(done, *arguments, **options)
 
@@ -121,6 +131,7 @@ def _client_of(setup: Setup) -> type[joining.SoloClient]:
 
     class FirstOfMany(joining.SoloClient):
         def join(self, *, address: Mapping[str, object], **_: object) -> View:
+            """Return a made-up view in which this process is rank 0; the other workers' ids are their ranks in hex."""
             first = topology.ViewMember(
                 rank=0, worker_id=self.worker_id, node_id="0", host_id="0", pid=0, address=address
             )
@@ -138,10 +149,12 @@ def _client_of(setup: Setup) -> type[joining.SoloClient]:
 
 
 def _one_for_each(dtype: torch.dtype) -> Callable[..., torch.Tensor]:
+    """Return a stand-in for a kernel whose result has one value of `dtype` for each tensor that it is given."""
     return lambda tensors, *_: tensors[0].new_empty(len(tensors), dtype=dtype)
 
 
 def _lanes_of_rows(matrices: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return an empty result in the shape of the `square_lanes` kernel's: `LANES` partial sums for each row."""
     return matrices[0].new_empty(sum(map(len, matrices)), in_torch.LANES, dtype=torch.float64)
 
 
@@ -162,6 +175,7 @@ def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[
     """
 
     def launch(*arguments: Any) -> Any:
+        """Record a Triton launch, its host calls and the copy of its tensors' addresses; return a dummy result."""
         with recorder.muted():
             result = EMPTY_RESULTS.get(name, in_operations)(*arguments)
             num_bytes = _weighed_bytes(arguments[1]) if name == "weigh" else bytes_of(arguments)
@@ -205,10 +219,11 @@ def _form_process_groups_at_once() -> None:
     start_forming = torch_group.TorchGroup.__init__
 
     def form(process_group: Any, *arguments: Any) -> None:
+        """Construct a process group, wait until it has formed, and tell the NCCL stand-in its members' ranks."""
         start_forming(process_group, *arguments)
         process_group.thread.join()
         _, *others = process_group._over_links.members
-        process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))
+        process_group._backend.ranks = (0, *(int(worker_id, 16) for worker_id in others))  # ids are ranks in hex
 
     replace(torch_group, "_problem", lambda *_: "")
     replace(torch_group.TorchGroup, "__init__", form)

@@ -50,6 +50,6 @@ class Mixture(nn.Module):
             return self.experts(tokens).flatten(0, 1)
         axis.swap(counts).view(axis.size, -1).sum(1).cpu()  # the host needs the sizes of the messages
         arrived = axis.swap(tokens)
-        by_expert = torch.arange(len(arrived), device=arrived.device)
+        by_expert = torch.arange(len(arrived), device=arrived.device)  # stands in for the sort by expert
         answers = self.experts(arrived[by_expert]).flatten(0, 1)
         return axis.swap(torch.empty_like(answers).index_copy_(0, by_expert, answers))

@@ -83,6 +83,7 @@ def _issuing_s(operation: Operation, speeds: Speeds) -> float:
 def _far_share(operation: Operation, setup: Setup) -> float:
     """Return the share of an exchange's workers that are on other hosts."""
     ranks = operation.ranks or range(setup.workers)
+    # The recorded worker is rank 0, so its host has the ranks below `per_node`.
     return sum(rank >= setup.per_node for rank in ranks) / len(ranks)
 
 
@@ -139,7 +140,7 @@ class _Device:
         self._setup = setup
         self._speeds = speeds
         self._resources = [_resource_of(operation, setup) for operation in operations]
-        self._taken_of_links = 0.0  # by the newest exchange over the network
+        self._taken_of_links = 0.0  # the share of NVLink's bandwidth that the newest exchange between hosts takes
         self._queues = defaultdict[int, deque[tuple[int, float]]](deque)  # by stream: index, and when it was issued
         self._stream_free_s = defaultdict[int, float](float)
         self._resource_free_s = defaultdict[str, float](float)
@@ -157,7 +158,7 @@ class _Device:
         for index in indices:
             while index not in self.ends:
                 starts = [(self._start_s(stream), -stream) for stream, queue in self._queues.items() if queue]
-                start_s, negated_stream = min(starts)  # of equals the newer stream, as FSDP2's have priority
+                start_s, negated_stream = min(starts)  # a tie goes to the newer stream, as FSDP2's have priority
                 self._execute(-negated_stream, start_s)
         return max((self.ends[index] for index in indices), default=0.0)
 

@@ -27,7 +27,7 @@ class Stream:
 
     def __init__(self, *_: object, number: int | None = None, **__: object) -> None:
         self.number = TRACE.new_stream() if number is None else number
-        self._outer = list[int]()
+        self._outer = list[int]()  # the streams that were current before each `with` of this one
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Stream) and other.number == self.number
@@ -44,6 +44,7 @@ class Stream:
         TRACE.stream = self._outer.pop()
 
     def wait_stream(self, other: "Stream") -> None:
+        """Record that this stream's next operation waits for all that is queued in `other` so far."""
         TRACE.order_after(self.number, TRACE.frontier(other.number))
 
     def wait_event(self, event: "Event") -> None:
@@ -72,9 +73,10 @@ class Event:
     is_polled = False
 
     def __init__(self, *_: object, **__: object) -> None:
-        self.frontier: Frontier = {}
+        self.frontier: Frontier = {}  # the operations that this event waits for: by stream, the newest one's index
 
     def record(self, stream: Stream | None = None) -> None:
+        """Make this event stand for all operations that are queued in the stream so far."""
         TRACE.host_calls += 1
         self.frontier = TRACE.frontier((stream or current_stream()).number)
 
@@ -85,6 +87,7 @@ class Event:
         TRACE.wait("event", self.frontier)
 
     def query(self) -> bool:
+        """Return True. Within `polling`, record a wait, as a real host would query until the event is complete."""
         if Event.is_polled:
             self.synchronize()
         return True

@@ -56,7 +56,9 @@ def _shard(model: Any, layout: Layout) -> None:
         fsdp.fully_shard(experts, mesh=layout.expert_shards, mp_policy=policy)
     for module in (*model.blocks, model):
         fsdp.fully_shard(module, mesh=layout.dense_shards, mp_policy=policy)
-    for earlier, later in pairwise(with_experts):  # the host waits for counts of tokens, and so can't run ahead
+    # Each block prefetches its neighbour and that one's experts explicitly: the host waits for the counts of routed
+    # tokens, and so can't run ahead as FSDP2's implicit prefetch needs.
+    for earlier, later in pairwise(with_experts):
         earlier[0].set_modules_to_forward_prefetch([*later])
         later[0].set_modules_to_backward_prefetch([*earlier])
 
@@ -96,8 +98,8 @@ class ModelledDdp:
     def __init__(self, model: nn.Module, batches: int) -> None:
         self._nccl = recorded_device.Nccl()
         parameters = [*model.parameters()]
-        self._before_last_batch = (batches - 1) * len(parameters)
-        self._in_step = batches * len(parameters)
+        self._before_last_batch = (batches - 1) * len(parameters)  # gradients in a step before DDP reduces
+        self._in_step = batches * len(parameters)  # gradients in a whole step
         self._accumulated = 0
         self._bucket_bytes = 0
         for parameter in parameters:

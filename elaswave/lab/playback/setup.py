@@ -101,6 +101,7 @@ class Setup:
 
 
 def _assumed(value: float, about: str) -> Any:
+    """Return a dataclass field for an assumed speed, which is also an option with the help text `about`."""
     return field(default=value, metadata={"about": about})
 
 
@@ -142,12 +143,15 @@ class Speeds:
         return replace(self, deterministic_flops=self.attention_flops, deterministic_backward_flops=backward_flops)
 
     def with_flash_attention_3(self) -> "Speeds":
+        """Return these speeds with the published FLOP/s of deterministic FlashAttention-3, forward and backward."""
         return replace(self, deterministic_flops=660e12, deterministic_backward_flops=474e12)
 
     def with_pcie_4(self) -> "Speeds":
+        """Return these speeds with the bytes per second that PCIe 4 reaches between device and host."""
         return replace(self, pcie=22e9)
 
     def with_slow_host(self) -> "Speeds":
+        """Return these speeds with a slow CPU's seconds per kernel launch, torch call and Python call."""
         return replace(self, launch_s=15e-6, call_s=8e-6, python_s=SLOW_PYTHON_S)
 
 

@@ -70,6 +70,7 @@ class Trace:
     _frontiers: list[Frontier] = field(default_factory=lambda: [{}])
 
     def new_stream(self) -> int:
+        """Add a stream that has nothing to wait for yet, and return its number."""
         self._frontiers.append({})
         return len(self._frontiers) - 1
 
@@ -94,6 +95,7 @@ class Trace:
         is_deterministic: bool = False,
     ) -> None:
         """Queue an operation in the present stream."""
+        # The operation takes over the stream's pending waits for other streams; later ones need only follow it.
         after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
         self._frontiers[self.stream] = {self.stream: len(self.operations)}
         self._append(kind, name, after, num_bytes, flops, ranks, is_deterministic)

@@ -37,6 +37,7 @@ class _StepMarks(transformers.TrainerCallback):
         self._steps = steps
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        """Mark the step's beginning in the trace, and end the training by `Recorded` once enough steps are done."""
         self._mark_step()
         if state.global_step == self._steps:
             raise Recorded

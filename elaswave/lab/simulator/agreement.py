@@ -7,7 +7,7 @@ PER_WORKER_S = 1.2e-6  # what the first member does for each worker's batch
 
 
 def agreement_s(workers: int, level_s: float = LEVEL_S) -> float:
-    """Return the processor seconds of an agreement along the tree's longest path, without network latency."""
+    """Return the CPU seconds in which all workers exchange their reports over a tree, without network latency."""
     levels = 0
     reached = 1
     while reached < workers:

@@ -135,7 +135,7 @@ class ControlPlane:
         """Start with all the cluster's nodes live and a worker on every rank, and form the first view."""
         self._cluster = cluster
         size = cluster.per_node
-        self._born = [0] * cluster.ranks
+        self._born = [0] * cluster.ranks  # by rank: how often its worker has been replaced
         nodes = [range(first, min(first + size, cluster.ranks)) for first in range(0, cluster.ranks, size)]
         self._nodes = {
             f"node {number}": NodeState(
@@ -194,6 +194,7 @@ class ControlPlane:
         return f"{rank:06x}{self._born[rank]:06x}"
 
     def _record(self, rank: int) -> WorkerRecord:
+        """Return a node's record of a rank's present worker, with the id of the worker that it replaces, if any."""
         return WorkerRecord(
             worker_id=self._name(rank),
             pid=0,
@@ -229,11 +230,12 @@ def moments(
     world = ControlPlane(cluster, min_workers)
     everyone = np.arange(cluster.ranks)
     slow_until = np.zeros(cluster.ranks)
+    # Events are (time, 1 for a failure's beginning or 0 for its end, a unique number, the failure).
     queue = [(failure.at_s, 1, order, failure) for order, failure in enumerate(happenings)]
     heapq.heapify(queue)
     alive = np.ones(cluster.ranks, bool)
     order = len(happenings)
-    ends: dict[int, tuple[int, ...]] = {}
+    ends: dict[int, tuple[int, ...]] = {}  # the ranks that come back, by the number of the repair's event
     while queue and queue[0][0] < hours * HOUR_S:
         at_s, begins, number, failure = heapq.heappop(queue)
         lost = 0

@@ -199,8 +199,9 @@ class _Life:
         self._periods = periods
         self._unit_s = unit_s
         self._from_s = self._saved_s = 0.0  # when work goes on; when the last checkpoint was written
-        self._step_s = math.inf
+        self._step_s = math.inf  # infinite while the job can't train
         self._since_saved_s = 0.0
+        # By rank: the workers that the job has taken in, and those of them that the policy doesn't leave idle.
         self._used = self._busy = np.zeros(cluster.ranks, bool)
 
     def enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
@@ -217,6 +218,7 @@ class _Life:
             self._lose(moment)
             return
         joined = bool((moment.alive & ~self._used).any())
+        # A policy that can't admit workers (infinite `join_s`) leaves them waiting, unless the job stands still.
         waits = math.isinf(self._costs.join_s) and not math.isinf(self._step_s)
         alive = self._used & moment.alive if joined and waits else moment.alive
         join_s = self._costs.change_s if math.isinf(self._costs.join_s) else self._costs.join_s
@@ -244,7 +246,7 @@ class _Life:
         job = self._job
         account.losses += 1
         stages = job.work.stages
-        has_every_stage = all(moment.alive[stage::stages].any() for stage in range(stages))  # others need a replica
+        has_every_stage = all(moment.alive[stage::stages].any() for stage in range(stages))  # what rivals need
         back = self._costs.to_checkpoint or (moment.state_lost if self._name == OURS else not has_every_stage)
         if back:
             account.fallbacks += 1

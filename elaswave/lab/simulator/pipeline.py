@@ -37,6 +37,7 @@ def step_time(
     total = list(accumulate(profile.costs, initial=0.0))
     begins = [0.0] * len(plan.worker_ids)
     last = [0.0]
+    # Staggered steps overlap, so three are run, and the last one counts.
     for _ in range(3 if staggered else 1):
         ends = _ends(plan, timetable.ops, total, machine.message, begins)
         last.append(max(ends) + machine.update)
@@ -65,6 +66,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
         member = awake.pop()
         while at[member] < len(ops[member]):
             op = ops[member][at[member]]
+            # "F" is a forward pass, and "W" a weight gradient, which needs no message; a leg is one stage's part.
             before = op.leg - 1 if op.kind == "F" else op.leg + 1
             if op.kind != "W" and 0 <= before < legs[op.micro_batch]:
                 needs = (op.kind, op.micro_batch, before)

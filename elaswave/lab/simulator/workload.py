@@ -119,6 +119,7 @@ def fluid_cuts(costs: Sequence[float], capacities: Sequence[float], num_micro_ba
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
     begins = np.array(sorted({0, *num_high.tolist()} - {num_micro_batches}), np.int64)
+    # Each boundary lies one layer above `low` for its first `num_high` micro-batches.
     return Cuts(bounds=low + (begins[:, None] < num_high), begins=np.append(begins, num_micro_batches))
 
 
@@ -173,6 +174,7 @@ def _work(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndarray:
 
 def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]:
     """Group the model's units by the stages that hold them under any cut; return (units, stages) for each group."""
+    # +1 where a stage's range of layers begins and -1 where it ends, so the running sum shows the held layers.
     edges = np.zeros((num_stages, profile.num_layers + 1), np.int64)
     for chunk, bounds in enumerate(pairwise(cuts.bounds.T)):
         np.add.at(edges[chunk % num_stages], bounds[0], 1)
@@ -214,7 +216,7 @@ def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
     """
     count = int(alive.sum())
     for pipelines in range(math.ceil(count / work.stages), 0, -1):
-        small, larger = divmod(count, pipelines)
+        small, larger = divmod(count, pipelines)  # `larger` pipelines have `small` + 1 workers
         if small > len(work.profile.costs) - (larger > 0):
             break
         if small >= work.stages / ROOM:
@@ -297,6 +299,7 @@ def _templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
     ]
     even = work.micro_batches / sum(count for _, _, count in rows)
     turns = range(max(1, math.floor(even / 2)), math.ceil(even * 2) + 2)
+    # Find the earliest time, of those at which some pipeline ends a micro-batch, by which all are done.
     for end in sorted({filling + pace * turn for pace, filling, _ in rows for turn in turns}):
         done = sum(count * max(0, math.floor((end - filling) / pace + 1e-9)) for pace, filling, count in rows)
         if done >= work.micro_batches:
