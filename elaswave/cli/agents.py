@@ -122,7 +122,7 @@ def run_to_end(
     finally:
         agents.kill()
         observer.finish(status, table=not brief)
-    if status > 128:
+    if status > 128:  # stopped by a signal
         try:
             say(_describe_stop(job.started_by, folder))
         except OSError:  # the run folder can't be read
@@ -142,7 +142,8 @@ def _describe_stop(command: Command, folder: Path) -> str:
     if stopped := last_of_kind.get(Kind.STOPPED):
         return str(stopped["message"])
     if checkpoint := last_of_kind.get(Kind.CHECKPOINT):
-        value = short_path(checkpoint["path"]) if newest_training == folder else folders.AUTO  # each finds its own
+        # In a script with several trainings, "auto" lets each one find its own checkpoint.
+        value = short_path(checkpoint["path"]) if newest_training == folder else folders.AUTO
         present = as_mapping(run_folder.read_config(folder).get("checkpoint")).get("resume", "")
         return f"stopped by a signal. To resume after step {checkpoint['step']}: {command.resuming(value, present)}"
     return f"stopped by a signal{_where_to_look(folder) if last_of_kind.get(Kind.STEP_COMMITTED) else ''}"
@@ -192,7 +193,7 @@ def agent_environment(job: JobSpec) -> dict[str, str]:
     environment.pop("PET_STANDALONE", None)  # torchrun would drop the backend and the endpoint that it is given
     environment |= variables_on_one_machine()
     environment |= {**job.environment, **job.started_by.as_variable(), bootstrap.PARENT_PID: str(os.getpid())}
-    environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
+    environment |= bootstrap.worker_variables(environment)  # set here, so that the agent can fork its workers
     if job.hosts is not None:
         environment[bootstrap.EMULATED] = "1"
     return environment
@@ -217,7 +218,7 @@ class Agents:
         """
         self._job = job
         self._server = server if job.hosts is None else None
-        self._mailbox = mailbox.Mailbox()  # of all agents
+        self._mailbox = mailbox.Mailbox()  # in which the agents ask for more time to stop
         self._environment = agent_environment(job) | self._mailbox.variables
         self._begin_stop = begin_stop
         self._has_steps = has_steps
@@ -313,10 +314,10 @@ class RunObserver:
         self._console = Console(self._follower, sys.stdout, config.training.steps) if config.run.progress else None
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
         self._nemesis = None if faults is None else Nemesis(load(faults), folder, self._recorder)
-        self._run = RunState()  # of injected faults alone, which `elaswave inject` may bring, too
+        self._run = RunState()  # sees only the events about injected faults, also those of `elaswave inject`
         self._unseen_events: deque[RawEvent] = deque()
-        self._missed_faults: list[str] = []
-        self._unmet_faults: list[str] = []
+        self._missed_faults: list[str] = []  # faults that were never injected
+        self._unmet_faults: list[str] = []  # these, and the faults that were never detected
 
     def _follow(self) -> None:
         """Read new events into the queue, and print the progress if there is a console."""

@@ -74,7 +74,7 @@ class Parser(argparse.ArgumentParser):
 
         Otherwise argparse would call a script's own `--checkpoint` ambiguous.
         """
-        matches = super()._get_option_tuples(option_string)
+        matches = super()._get_option_tuples(option_string)  # each begins with (action, option string)
         return [match for match in matches if "." not in match[1] and match[1] not in NEVER_ABBREVIATED]
 
     def error(self, message: str) -> NoReturn:
@@ -117,6 +117,8 @@ def int_at_least(least: int) -> Callable[[str], int]:
 
 
 def _number_type(kind: Callable[[str], Any], description: str) -> Callable[[str], Any]:
+    """Return an argparse type that converts with `kind`, and on failure says that the word is not `description`."""
+
     def read(word: str) -> Any:
         try:
             return kind(word)

@@ -32,7 +32,7 @@ def run_rounds(seconds: float) -> dict[str, Results]:
     accelerators = [device.choose(device.AUTO, number) for number in range(len(device.kinds_and_sizes()))]
     places = {device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}}
     for accelerator in accelerators:
-        places.setdefault(device.kind(accelerator), {})[str(accelerator)] = accelerator, -1
+        places.setdefault(device.kind(accelerator), {})[str(accelerator)] = accelerator, -1  # pinned to no core
     results = dict[str, Results]()
     for kind, of_kind in places.items():
         with ThreadPoolExecutor(len(of_kind)) as threads:
@@ -46,6 +46,7 @@ def count_wrong(results: Results) -> dict[str, int]:
 
     Where no digest has a majority, all rounds count as wrong.
     """
+    # A result is (operand set, digest); equal operands must give equal digests.
     votes = Counter(result for rounds in results.values() for result in rounds)
     totals = Counter(operands for rounds in results.values() for operands, _ in rounds)
     wrong = {name: sum(2 * votes[result] <= totals[result[0]] for result in rounds) for name, rounds in results.items()}
@@ -61,6 +62,6 @@ def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tupl
     size = SIZE_ON_CPU if own_device == device.CPU else SIZE_ON_DEVICE
     rounds = list[tuple[int, int]]()
     while len(rounds) < 2 or not deadline.passed():
-        operands = len(rounds) // 2 % OPERANDS
+        operands = len(rounds) // 2 % OPERANDS  # each set twice in a row, so that a single device can be compared, too
         rounds.append((operands, one_round(own_device, operands, size)))
     return rounds

@@ -98,9 +98,9 @@ def patch_findings() -> Iterator[Finding]:
     for patch, version in patches:
         if patch.is_tested_with(version):
             state = patch.changed_source()
-        elif TESTED[patch.tested] is TORCH_FOR_FSDP:  # never applied then, and `fully_shard` has a finding of its own
+        elif TESTED[patch.tested] is TORCH_FOR_FSDP:  # unused with an untested torch; see the `fully_shard` finding
             state = None
-        else:  # a torch for CPUs has nothing of CUDA
+        else:  # CUDA's patches aren't probed, as a torch for CPUs lacks their targets
             state = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
         if state:
             problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {state}", patch.remedy))
@@ -464,7 +464,7 @@ def run(argv: Sequence[str]) -> int:
     words = _script_words(args)
     if args.port is not None:
         preflight.check_port(args.port)
-    seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)
+    seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)  # parsed as for a job of several nodes
     machine = inspect_machine(Path(args.runs).absolute(), args.port, seeds)
     findings = judge(machine)
     findings += tuple(patch_findings())

@@ -21,6 +21,7 @@ HEAD_START_S = 1.0  # in which the others launch the reduction that they will ha
 
 
 def train() -> None:
+    """Train a linear layer, and kill the last rank within a step once NCCL has passed its first, checked steps."""
     workers = arrival.initial_workers()
     is_replacement = arrival.is_late()
     torch.manual_seed(0)

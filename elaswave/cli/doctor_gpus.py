@@ -34,13 +34,14 @@ def run_drill(folder: Path, workers: int, timeout_s: float) -> Drill:
     log.info(f"a job on {workers} GPUs, with a worker killed while the others wait in NCCL")
     trial = Trial(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
     settings = f"--elasticity.collectives=nccl --elasticity.min_workers={workers}"
+    # NCCL must work in two views of the job: before the kill, and with the replacement.
     run = trial.until("nccl", settings, lambda history: bool(_mishap(history)) or _proved_views(history, workers) > 1)
     problem = _mishap(run.history) or (run.problem and describe_failure(run.problem, run.output))
     return Drill(run, _proved_views(run.history, workers) > 0, problem)
 
 
 def _proved_views(history: History, workers: int) -> int:
-    """Return in how many views NCCL has carried the steps of its probation for all workers."""
+    """Count the views (sets of members) in which all workers have committed `PROVED_STEPS` steps over NCCL."""
     commits = Counter(commit.epoch for commit in history.commits if commit.collectives == Collectives.NCCL)
     return sum(count >= PROVED_STEPS * workers for count in commits.values())
 

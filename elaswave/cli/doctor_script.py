@@ -207,6 +207,7 @@ def lines_to_report(run: TrialRun) -> list[str]:
 def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:
     """Mask the values of secret arguments and variables, credentials, and the user's home folder in a text."""
     hidden = [(word, shown) for word, shown in zip(words, redacted(words), strict=True) if word != shown]
+    # `redacted` turns `--token=abc` into `--token=SECRET`, so the rest after their common prefix is the secret.
     values = [word.removeprefix(shown.removesuffix("SECRET")) for word, shown in hidden]
     values += [value for name, value in environment.items() if is_secret(name)]
     for value in sorted(values, key=len, reverse=True):

@@ -41,6 +41,7 @@ def parse_amount(word: str) -> float:
     """Parse a positive number as people write it, such as 1e9, 7B, 350M or 80GB."""
     match = re.fullmatch(r"([\d._]+(?:E\+?\d+)?) ?([KMGT]?)(B?)", word.upper())
     try:
+        # A lone B means billion; after K, M, G or T it means bytes, and is ignored.
         value = float(match[1]) * UNITS[match[2] or match[3]] if match else 0.0
     except ValueError:
         value = 0.0
@@ -50,6 +51,7 @@ def parse_amount(word: str) -> float:
 
 
 def format_amount(value: float) -> str:
+    """Format a number with three digits and a prefix, such as 350M. From 999.5 on, it rounds to the next prefix."""
     unit = next((prefix for prefix in "TGMK" if value >= 0.9995 * UNITS[prefix]), "")
     return f"{value / UNITS[unit]:.3g}{unit}"
 
@@ -183,6 +185,7 @@ def _cells(job: JobSize, cost: Cost, plain: Cost) -> tuple[str, ...]:
 
 
 def _gb(size: float) -> str:
+    """Format bytes as a number of GB, with one decimal unless it rounds to 100 or more."""
     return f"{size / 1e9:,.0f}" if size >= 99.95e9 else f"{size / 1e9:.1f}"
 
 
@@ -193,6 +196,7 @@ def advice(job: JobSize) -> str:
     compact = replace(job, is_exact=False, is_compact=True)
     needed_gb = _gb(unsharded.device_bytes)
     room = f"of {_gb(job.device_memory)} GB"
+    # `partners` is the size of a model-parallel group.
     if job.partners > 1 and fits(job, shard):
         can_shrink = job.shards > 1 and job.copies and survivors_fit(job)
         return (

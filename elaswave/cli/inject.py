@@ -92,6 +92,7 @@ def _scenario_of(arguments: argparse.Namespace) -> Scenario:
 
 
 def _count_live_agents(run_state: RunState) -> int:
+    """Count the run's agents that still run on this machine; start times tell them from reused pids."""
     return sum(processes.started_ticks(agent.pid) == agent.started_ticks for agent in run_state.agents.values())
 
 
@@ -110,6 +111,7 @@ class Injection:
         self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=run_state)
         self_inflicted = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
         self._order_name = f"{self._name}-own"
+        # One event is expected for each victim: a fault has a number of random ones, or named ranks, or a single one.
         self._self_inflicted_left = sum(fault.random or len(fault.ranks) or 1 for fault in self_inflicted)
         if self_inflicted:
             send_order(folder, self._order_name, Scenario(fault=self_inflicted))

@@ -173,9 +173,11 @@ def space_needed(config: Config) -> int:
     if config.checkpoint.every_steps == 0:
         return run_folder.SPACE_BYTES
     model = config.model
+    # Estimated as for a GPT.
     parameters = 12 * model.layers * model.width**2 + (model.vocabulary + model.sequence_length) * model.width
     checkpoint = config.checkpoint
     num_written = config.training.steps // checkpoint.every_steps
+    # With checks for wrong results, some older checkpoints are kept to roll back to.
     num_older = min(checkpoint.num_older, max(0, num_written - checkpoint.keep)) if config.elasticity.recheck else 0
     num_at_once = checkpoint.keep + num_older + 1  # with the one that is being written
     return run_folder.SPACE_BYTES + 12 * parameters * num_at_once  # fp32 weight and two moments
@@ -187,7 +189,7 @@ def _environment(config: Config, folder: Path, faults: str | None, *, is_single_
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.ELASTICITY_VARIABLE: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
         launch_settings.SPARES_VARIABLE: str(config.elasticity.spares),
-        **({launch_settings.GRACE_VARIABLE: "0.05"} if is_single_host else {}),
+        **({launch_settings.GRACE_VARIABLE: "0.05"} if is_single_host else {}),  # no other primary to wait for
         launch_settings.FOLLOWED_VARIABLE: "1",
         "OMP_NUM_THREADS": str(config.training.threads),
     }

@@ -172,6 +172,7 @@ def _lock_file_in(folder: Path) -> None:
 
 
 def _free_bytes(folder: Path) -> int | None:
+    """Return the free bytes on the disk of a folder, which need not exist yet; None if it can't be written."""
     existing = nearest_existing(folder)
     with suppress(OSError):
         if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):

@@ -133,6 +133,7 @@ def _new_elements(profile: Profile, before: Plan, after: Plan) -> int:
 
     @cache
     def added_elements(old_layers: tuple[int, ...], new_layers: tuple[int, ...]) -> int:
+        """Count the elements of the parameters that some new layer uses, but none of the old layers."""
         units = zip(profile.unit_elements, profile.users, strict=True)
         return sum(size for size, users in units if {*users} & {*new_layers} and not {*users} & {*old_layers})
 
@@ -235,7 +236,7 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
     for stage, members in enumerate(plan.stages):
         ranks = range(stage, workers, num_stages)
         usual = Counter(plan.layers[member] for member in members).most_common(1)
-        layers = usual[0][0] if usual else ()
+        layers = usual[0][0] if usual else ()  # the layers that most workers of this stage have
         if is_summary:
             cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
         else:

@@ -122,7 +122,7 @@ def check_model(config: Config) -> None:
         ("optimizer.name", config.optimizer.name, OPTIMIZERS),
     ):
         if name not in built_in and ":" not in name:
-            import_named(key, name, built_in)
+            import_named(key, name, built_in)  # raises ConfigError for an unknown name
     if config.model.base and config.model.name in MODELS:  # a class of the user's own may read anything
         check_file("model.base", config.model.base)
     shape = shape_of(config.model)

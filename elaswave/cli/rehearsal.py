@@ -35,7 +35,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
             tokens.check_tokens(config, key, source, path)
     names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
-    has_user_code = any(":" in name for name in names)
+    has_user_code = any(":" in name for name in names)  # the user's classes are named as module:Class
     if has_user_code or any(_is_slow(config, source) for _, source, _ in texts):
         _try_out_in_child(config, USER_CODE_TIMEOUT_S if has_user_code else None, say)
 

@@ -154,6 +154,7 @@ def _warnings(report: RunReport) -> list[tuple[str, str]]:
 
 def _verdict(report: RunReport) -> tuple[str, str]:
     """Return the last line of the facts: the reasons why the run counts as failed, or `good`."""
-    shown = report.history.run.describe(report.status)  # is already shown as the state
+    # This text is printed as the state already, so the verdict shortens it to the status.
+    shown = report.history.run.describe(report.status)
     failures = [str(report.status) if failure == shown else failure for failure in report.failures]
     return "verdict", "; ".join(failures) or ("good so far" if report.status.is_ongoing else "good")

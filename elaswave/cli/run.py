@@ -69,7 +69,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
         resumes.split_arguments(arguments.resume_args, "--resume-args")
         settings[launch_settings.RESUME_ARGS] = arguments.resume_args
     elasticity = launch_settings.elasticity_of(_section(started_by, "elasticity"), os.environ)
-    config = Config(run=Run(progress=False)).model_copy(update={"elasticity": elasticity})  # workers print it
+    config = Config(run=Run(progress=False)).model_copy(update={"elasticity": elasticity})  # workers print progress
     _take_options_from_settings(arguments, started_by.settings)
     workers = default_workers() if arguments.workers is None else arguments.workers
     preflight.check_size(workers, arguments.spares)
@@ -81,6 +81,7 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
         config = config.model_copy(update={"checkpoint": Checkpoint.model_validate(_section(started_by, "checkpoint"))})
         check_replay(replay, config.checkpoint)
     elif faults is not None:
+        # One agent, no emulated hosts. Only the script knows its steps and layout, so those limits are lifted.
         limits = scenario.limits_of(config, arguments.runs, workers, 1, 0)
         limits = replace(
             limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, stages=workers, copies=workers, checked=False

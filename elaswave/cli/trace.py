@@ -67,7 +67,8 @@ class WorkLedger:
             return
         before = self._last_commits.get(event["worker_id"])
         self._last_commits[event["worker_id"]] = event
-        is_steady = before is not None and before["epoch"] == event["epoch"]  # then the script's own code counts, too
+        # Within one view, all the time since the last commit counts, which includes the script's code between steps.
+        is_steady = before is not None and before["epoch"] == event["epoch"]
         seconds = event["t"] - before["t"] if before and is_steady else event.get("step_s", 0.0)
         attempt, earlier_s = self._by_step.get(event["step"], (self._attempt, 0.0))
         if attempt != self._attempt:
@@ -106,9 +107,10 @@ class Player:
         self.has_played_all = False
         self._period = Period(0, frozenset())
         self._began_s = SYSTEM.monotonic()
-        self._began_t = 0.0
+        self._began_t = 0.0  # the wall time of the last change of machines
         self._run = RunState()
         self._running: dict[int, subprocess.Popen[bytes]] = {}  # by machine
+        # Agents of preempted machines, and when to kill each.
         self._taken: list[tuple[subprocess.Popen[bytes], Deadline]] = []
 
     def begin_run(self, agents: Agents) -> None:
@@ -185,6 +187,7 @@ class Player:
         """Move on to the trace's next period, a stretch with the same machines, or note that the trace is over."""
         self._end_period()
         self._period = next(self._periods, Period(0, frozenset()))
+        # Only the placeholder after the last period has no ticks.
         self.has_played_all = self.is_over = not self._period.ticks
 
     def _change(self, agents: Agents) -> None:
@@ -218,7 +221,7 @@ class Player:
         offered_s = sum(seconds * workers for seconds, workers in self._capacity)
         if not (sum(kept) and offered_s):
             return None
-        checkpoint_s = self._config.checkpoint.every_steps * sum(kept) / len(kept)
+        checkpoint_s = self._config.checkpoint.every_steps * sum(kept) / len(kept)  # worker-seconds between checkpoints
         restart_s = median(self._starts_s)
         has_notice = self._replay.notice_s > 0
         fixed = best_fixed_size(self._capacity, lambda size: checkpoint_s / size, restart_s, has_notice=has_notice)

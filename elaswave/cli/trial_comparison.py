@@ -51,6 +51,7 @@ class Trainings:
 
     @property
     def has_unseeded_model(self) -> bool:
+        """Whether two runs under torchrun have begun with different weights."""
         return self.stock_again is not None and self.stock_again.first_weights != self.stock.first_weights
 
     @property

@@ -241,10 +241,14 @@ class Trial:
         )
 
     def _wait(self, launcher: subprocess.Popen[bytes], plan: TrialPlan) -> str:
-        """Wait until a run has done what its plan asks, and return its problem, or an empty text if it has none."""
+        """Wait until a run has done what its plan asks, and return its problem, or an empty text if it has none.
+
+        A run with a kill ends at its last step, or at a further failure. Any other run ends when it has stopped
+        after the compared updates; it gets `SEARCH_SHARE` of the timeout to come to a checkpoint.
+        """
         folder = Path(plan.folder)
         deadline = Deadline(self.timeout_s)
-        search: Deadline | None = None
+        search: Deadline | None = None  # for the checkpoint, once the compared updates are done
         while search is not None or not deadline.passed():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 return f"has ended with status {status}" if (status := launcher.wait(POLL_S)) else ""

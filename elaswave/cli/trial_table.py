@@ -118,7 +118,8 @@ def kill_of_main(healthy: TrialRun) -> Kill:
     kill = early_kill(healthy, 0)
     if (checkpoint := checkpoint_to_follow(healthy)) is None:
         return kill
-    step = min(checkpoint.step + 2, healthy.last_step)  # the file may be from the midst of the next step
+    # Two steps later, as the script may have written the file within the step after the recorded one.
+    step = min(checkpoint.step + 2, healthy.last_step)
     return replace(kill, step=step, last_step=max(kill.last_step, healthy.last_step))
 
 

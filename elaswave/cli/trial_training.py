@@ -41,6 +41,7 @@ def training_of(
     """
     measurements, observations = _of_compared_updates(measurements, observations)
     lengths = Counter((entry.pid, entry.series) for entry in measurements)
+    # Keep the optimizers with more than half as many steps as the busiest one.
     lasting = [entry for entry in measurements if 2 * lengths[entry.pid, entry.series] > max(lengths.values())]
     counted = [entry for entry in lasting if not entry.is_elastic] or lasting
     if not counted:
@@ -49,7 +50,7 @@ def training_of(
     for entry in counted:
         by_step[entry.step].append(entry)
     steps = {step: entries for step, entries in sorted(by_step.items()) if len(entries) == len(by_step[1])}
-    has_no_seed = max(entry.seed for entry in counted) >= 1 << 32  # as torch draws one
+    has_no_seed = max(entry.seed for entry in counted) >= 1 << 32  # torch's own random seeds have 64 bits
     observed = _with_steps(observations, counted)
     first_rank = min((entry.rank for entry in observed), default=0)
     of_first_rank = [entry for entry in observed if entry.rank == first_rank]
@@ -60,7 +61,8 @@ def training_of(
         peak_bytes=max(entry.peak_bytes for entry in counted),
         device=counted[-1].device,
         world_size=min(entry.world_size for entry in counted),
-        draws=has_no_seed or 2 * sum(entry.has_drawn for entry in counted) > len(counted),  # each epoch draws a seed
+        # Most steps must have used random numbers, as every loader draws one seed in each epoch anyway.
+        draws=has_no_seed or 2 * sum(entry.has_drawn for entry in counted) > len(counted),
         first_weights=frozenset(entry.weights_digest for entry in by_step[1]),
         # a step is measured when the next one begins
         final_updates=max(by_step) + 1 if has_ended and STEPS not in by_step else None,
@@ -107,6 +109,7 @@ def _with_steps(observations: Sequence[Observation], counted: Sequence[Measureme
         step_times[last.pid] = [*(entry.began_s for entry in entries), last.began_s + last.seconds]
 
     def step_of(observation: Observation) -> int:
+        """Return an observation's own step, or else count the optimizer steps before it; one more for a loss."""
         if observation.step is not None:
             return observation.step
         return bisect_right(step_times[observation.pid], observation.time_s) + (observation.subject == Subject.LOSS)
