@@ -54,8 +54,8 @@ class FailureLines:
         if before is not None and before.epoch < view.epoch:
             yield from self._note_change(before, view, node_id, now_t)
         for failure in list(self._failures):
-            is_told = not any(member.worker_id in running for member in failure.failed)
-            if is_told and now_t - failure.read_t >= DELAY_S:
+            are_exits_reported = not any(member.worker_id in running for member in failure.failed)
+            if are_exits_reported and now_t - failure.read_t >= DELAY_S:
                 failure.read_t = now_t
                 yield from self._measure(failure, view)
 

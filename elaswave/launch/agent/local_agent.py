@@ -331,13 +331,13 @@ class ElasticAgent(LocalElasticAgent):
         # a scheduler that stops all together may kill the others as soon as this node has ended
         wait_s = self._stop_timeout_s(context) if settings.stop_together else WAIT_FOR_OTHERS_S
         view = service.wait_empty(Deadline(wait_s))
-        stopped = 128 + (self._notice.signal or signal.SIGTERM)
+        signal_status = 128 + (self._notice.signal or signal.SIGTERM)
         if view is not None and view.finished:  # one worker has come to the script's end; another may still have saved
             is_cut_short = any(rank.has_joined and rank.process.exit_code != 0 for rank in running)
-            return stopped if is_cut_short or context.workers.rounds.keeps_processes else 0
+            return signal_status if is_cut_short or context.workers.rounds.keeps_processes else 0
         if view is not None and context.workers.rounds.others_go_on(view) and not settings.stop_together:
             return settings.leave_status
-        return stopped
+        return signal_status
 
 
 @contextlib.contextmanager

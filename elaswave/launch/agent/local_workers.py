@@ -198,10 +198,10 @@ class LocalWorkers:
         waited_s = SYSTEM.monotonic() - due_s
         if self.ranks.is_job_finished and not self.rounds.keeps_processes:
             self.ranks.retire(rank)
-        elif waited_s >= 0 and (rank.successor_variables or not self._gets_spare(rank, waited_s)):
+        elif waited_s >= 0 and (rank.successor_variables or not self._assign_or_await_spare(rank, waited_s)):
             self.ranks.restart(rank)
 
-    def _gets_spare(self, rank: Rank, waited_s: float) -> bool:
+    def _assign_or_await_spare(self, rank: Rank, waited_s: float) -> bool:
         """Give a rank to a spare if one is ready; return whether that has happened, or a spare is worth waiting for."""
         return self.spares.take_over(rank) or self.spares.is_worth_waiting_for(waited_s)
 
@@ -406,8 +406,8 @@ def _is_unfit_successor(rank: Rank, report: ExitReport) -> bool:
 
 def _has_failed_in_setup(rank: Rank, exit_code: int, report: ExitReport | None) -> bool:
     """Return whether a replacement has ended with an error of its script before it joined or replayed steps."""
-    is_of_script = exit_code > 0 and exit_code not in (EXIT_FENCED, EXIT_ORPHAN)
-    return is_of_script and rank.is_replacement and not rank.has_joined and not (report and report.is_replaying)
+    is_script_error = exit_code > 0 and exit_code not in (EXIT_FENCED, EXIT_ORPHAN)
+    return is_script_error and rank.is_replacement and not rank.has_joined and not (report and report.is_replaying)
 
 
 def _has_asked_to_go_back(rank: Rank) -> bool:

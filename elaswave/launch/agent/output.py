@@ -49,7 +49,7 @@ class WorkerLogs:
     def for_restart(self, local_rank: int, count: int) -> OutputPaths:
         """Return the log and error files for a rank's restart number `count`, and create the logs' folders."""
         paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
-        return _writable(OutputPaths(*(_numbered(path[local_rank], count) for path in paths)))
+        return _with_folders_created(OutputPaths(*(_numbered(path[local_rank], count) for path in paths)))
 
     def for_spare(self, count: int) -> OutputPaths:
         """Return the log and error files for the node's spare number `count`, and create the logs' folders."""
@@ -58,7 +58,7 @@ class WorkerLogs:
         if str(error_file) != os.devnull:
             error_file = error_file.parent.parent / f"spare{count}" / "error.json"
         stdout, stderr = (error_file.with_name(name) for name in ("stdout.log", "stderr.log"))
-        return _writable(
+        return _with_folders_created(
             OutputPaths(_log_of_spare(context.stdouts, stdout), _log_of_spare(context.stderrs, stderr), str(error_file))
         )
 
@@ -103,7 +103,7 @@ def _tails_of(context: SubprocessContext) -> "list[tail_log.TailLog]":
     return [tail for tail in tails if tail is not None]
 
 
-def _writable(destination: OutputPaths) -> OutputPaths:
+def _with_folders_created(destination: OutputPaths) -> OutputPaths:
     """Make the folders of the logs: those of a long job may have been cleaned away, as from /tmp after ten days."""
     for path in {destination.stdout, destination.stderr} - {TERMINAL, os.devnull}:
         with contextlib.suppress(OSError):  # the start of the process fails if it needs the file, and is tried again

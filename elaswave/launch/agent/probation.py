@@ -42,8 +42,8 @@ def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -
         return None if was_ended or resume else ExitReport(error=describe_exit(exit_code))
     may_resume = bool(resume) if report.has_resumed is None else report.has_resumed
     has_trained = report.step >= FALLBACK_STEPS_MAX and (report.steps_trained > 0 or not report.is_accumulating)
-    may_be_of_nccl = report.awaits_nccl and bool(report.trace)  # a late refusal saves the state, and ends the job
-    return None if may_resume or (has_trained and not may_be_of_nccl) or report.has_finished else report
+    may_be_nccl_error = report.awaits_nccl and bool(report.trace)  # a late refusal saves the state, and ends the job
+    return None if may_resume or (has_trained and not may_be_nccl_error) or report.has_finished else report
 
 
 class Probation:
@@ -68,13 +68,13 @@ class Probation:
             (self._folder / PROBATION_FILE).touch()
             self._has_file = True
 
-    def _ask_workers(self) -> None:
+    def _end_if_trained(self) -> None:
         """End the probation (the job's first steps) if a worker of this node has reported that it is past them."""
         self._is_over = self._is_over or any(rank.process.has_trained for rank in self._ranks)
 
     def _is_running(self) -> bool:
         """Return whether the job is still on probation: no worker, here or on another node, has ended it."""
-        self._ask_workers()
+        self._end_if_trained()
         if self._is_over or self._folder is None:
             return False
         return not self._has_file or outages.attempt(partial(patient_reads.exists, self._folder / PROBATION_FILE), True)
@@ -84,7 +84,7 @@ class Probation:
 
         Later failures may just follow from the first.
         """
-        self._ask_workers()  # now, as the worker's report is lost when its process is replaced
+        self._end_if_trained()  # now, as the worker's report is lost when its process is replaced
         if exit_code and not self._has_seen_failure:
             self._has_seen_failure = True
             if process.marks.has_become_elastic:

@@ -19,8 +19,8 @@ class ScriptErrors:
     def __init__(self, ranks: LocalRanks) -> None:
         self._ranks = ranks
         self._start_errors: dict[int, str] = {}  # by local rank: its first process's error before any step
-        self._behind_batches: dict[str, ExitReport] = {}  # by worker id
-        self._of_main_task: dict[int, ExitReport] = {}  # by local rank: the main worker's last such error
+        self._errors_after_batches: dict[str, ExitReport] = {}  # by worker id
+        self._main_errors: dict[int, ExitReport] = {}  # by local rank: the main worker's last such error
         self._undone_task: ExitReport | None = None  # a main worker's error that its replacement has repeated
 
     def add(self, rank: Rank, report: ExitReport) -> None:
@@ -31,11 +31,11 @@ class ScriptErrors:
         if not rank.is_replacement and report.step <= 0:
             self._start_errors[rank.local_rank] = report.error
         if report.computed_step >= 0 and not report.lacks_state:
-            self._behind_batches[rank.process.worker_id] = report
-            if len(self._behind_batches) > REPORTS_MAX:
-                del self._behind_batches[next(iter(self._behind_batches))]
+            self._errors_after_batches[rank.process.worker_id] = report
+            if len(self._errors_after_batches) > REPORTS_MAX:
+                del self._errors_after_batches[next(iter(self._errors_after_batches))]
             if report.is_main:
-                self._of_main_task[rank.local_rank] = report
+                self._main_errors[rank.local_rank] = report
 
     def note_given_up(self, rank: Rank, report: ExitReport) -> None:
         """Make the job count as failed if a given-up replacement has the same traceback as the main worker before it.
@@ -43,20 +43,20 @@ class ScriptErrors:
         The main worker's task after a step, such as a save, is then left undone. The replacement of a script's rank 0
         repeats that task while it catches up, so it fails there without being a member.
         """
-        first = self._of_main_task.get(rank.local_rank)
+        first = self._main_errors.get(rank.local_rank)
         if first is not None and report.lacks_state and report.is_main and report.trace == first.trace:
             self._undone_task = first
 
     def why_job_has_failed(self) -> str:
         """Return why the job counts as failed, once this node's workers have ended; empty if no error says so."""
-        for worker_id, report in self._behind_batches.items():
+        for worker_id, report in self._errors_after_batches.items():
             final_step = self._ranks.service.final_step_after(worker_id)
             # No later step has followed the error, so nobody has made up for the failed code, such as a save.
             if final_step is None or final_step == report.computed_step:
                 return f"the script has failed after step {report.computed_step}: {report.error}"
-        reports = self._behind_batches.values()
-        of_main = Counter((report.computed_step, report.error) for report in reports if report.is_main)
-        for (step, error), times in of_main.items():
+        reports = self._errors_after_batches.values()
+        main_error_counts = Counter((report.computed_step, report.error) for report in reports if report.is_main)
+        for (step, error), times in main_error_counts.items():
             if times > 1:
                 return f"{times} main workers in a row have failed after step {step}: {error}"
         if (task := self._undone_task) is not None:

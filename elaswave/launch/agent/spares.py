@@ -64,7 +64,7 @@ class Spares:
         """
         self._guard.note_training(self._workers)
         exit_codes = [(spare, spare.process.poll()) for spare in self._spares]
-        self._bury_guarded()  # after the poll, so that no such kill counts as a failure
+        self._reap_killed_by_guard()  # after the poll, so that no such kill counts as a failure
         for spare, exit_code in exit_codes:
             if spare in self._spares and exit_code is not None:
                 self._handle_exit(spare, exit_code)
@@ -167,7 +167,7 @@ class Spares:
         """Return whether a spare that has taken a rank will leave a fork of itself to be adopted as the next spare."""
         return self._adopts_copies and bool(self._copies.pending(self._spare_pids))
 
-    def _bury_guarded(self) -> None:
+    def _reap_killed_by_guard(self) -> None:
         """Clean up the spares that the memory guard has killed to make room for the workers; that is no failure."""
         ended = self._guard.take_ended()
         for spare in [spare for spare in self._spares if spare.process in ended]:

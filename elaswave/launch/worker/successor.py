@@ -121,18 +121,18 @@ def note_answer(is_main: bool, *, is_of_script: bool = False) -> bool:
 
 def is_script_asking() -> bool:
     """Return whether the present question for the main worker is the script's, and not a framework's own."""
-    caller = find_caller(1, _passes_on)
-    return caller is None or not (package_of(caller) in FRAMEWORKS or _is_of_collectives(caller))
+    caller = find_caller(1, _is_relay_frame)
+    return caller is None or not (package_of(caller) in FRAMEWORKS or _is_c10d_frame(caller))
 
 
-def _is_of_collectives(frame: FrameType) -> bool:
+def _is_c10d_frame(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__") in ("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger")
 
 
-def _passes_on(frame: FrameType) -> bool:
+def _is_relay_frame(frame: FrameType) -> bool:
     """Return whether a frame is a framework's function that only relays the question for the main worker."""
     if frame.f_code.co_name in ("get_rank", "new_subgroups", "new_subgroups_by_enumeration"):
-        return _is_of_collectives(frame)
+        return _is_c10d_frame(frame)
     return package_of(frame) in FRAMEWORKS and frame.f_code.co_name.startswith(PASSING_ON)
 
 

@@ -50,8 +50,8 @@ class FileHistory:
 
     def __init__(self) -> None:
         self._folder: Path | None = None
-        self._unnoted = list[str]()  # prefixes of the paths whose changes are not recorded
-        self._num_begun = 0
+        self._untracked_prefixes = list[str]()  # prefixes of the paths whose changes are not recorded
+        self._trainings_begun = 0
         self._is_in_setup = True
         self._has_past = True  # in the sandbox, this process sees files as they were before the training
 
@@ -85,7 +85,7 @@ class FileHistory:
             resolved = (
                 os.path.join(Path(os.path.dirname(start)).resolve(), os.path.basename(start)) for start in starts
             )
-            self._unnoted = [*dict.fromkeys([*self._unnoted, *resolved])]
+            self._untracked_prefixes = [*dict.fromkeys([*self._untracked_prefixes, *resolved])]
             self._apply()
 
     def begin_training(self, index: int) -> None:
@@ -93,10 +93,10 @@ class FileHistory:
 
         This ends that training's setup, and publishes which files the setup has read.
         """
-        compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._num_begun else None
+        compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._trainings_begun else None
         if compiled is None or self._folder is None:
             return
-        self._num_begun = index + 1
+        self._trainings_begun = index + 1
         self._is_in_setup = False
         self.leave_out(compiler_caches(os.environ))
         reads = ctypes.string_at(compiled.elaswave_history_filter(), FILTER_BYTES)
@@ -111,7 +111,7 @@ class FileHistory:
         """Return some of the files and folders that the present training has created or replaced."""
         if self._folder is None:
             return []
-        paths = _recorded_paths(self._folder / str(self._num_begun - 1))
+        paths = _recorded_paths(self._folder / str(self._trainings_begun - 1))
         return outages.attempt(lambda: [*islice(paths, WRITTEN_MAX)], list[str]())
 
     def has_read(self, path: str) -> bool:
@@ -131,12 +131,12 @@ class FileHistory:
             return
         sees_past = process.is_sandboxed() and self._has_past
         if sees_past:
-            os.environ[PAST_VARIABLE] = f"{self._num_begun}{self._folder}"
+            os.environ[PAST_VARIABLE] = f"{self._trainings_begun}{self._folder}"
         else:
             os.environ.pop(PAST_VARIABLE, None)
-        starts = b"".join(os.fsencode(start) + b"\0" for start in self._unnoted)
+        starts = b"".join(os.fsencode(start) + b"\0" for start in self._untracked_prefixes)
         compiled.elaswave_history(
-            bytes(self._folder), starts, len(starts), self._num_begun, self._is_in_setup, sees_past
+            bytes(self._folder), starts, len(starts), self._trainings_begun, self._is_in_setup, sees_past
         )
 
 

@@ -68,13 +68,13 @@ class RoundRunner:
         self._history = RestartHistory()
         self._steps = ScriptSteps(ranks, script)
         self._has_restarted = False
-        self._was_refused = False  # the script can't be elastic, and now runs as under torchrun
+        self._has_fallen_back = False  # the script can't be elastic, and now runs as under torchrun
         self.probation = Probation(ranks)
         self._has_failed_probation = False
-        self._is_founder = ranks.service.view is None  # a later node can't know how far the job has come
-        self._may_found_job = False  # during a fallback, this node may create a job to replace the failed one
+        self._is_initial_node = ranks.service.view is None  # a later node can't know how far the job has come
+        self._may_create_job = False  # during a fallback, this node may create a job to replace the failed one
         self._may_fall_back = is_switched_on(FALLBACK, os.environ) or bool(os.environ.get(OWN_PROCESSES))
-        self._expectations_renewed_s = SYSTEM.monotonic()
+        self._deadlines_renewed_s = SYSTEM.monotonic()
 
         self._peers: NoPeers | Peers = NoPeers()
         self._announce(self._first_announcement())
@@ -92,7 +92,7 @@ class RoundRunner:
         self._freeze_deadline: Deadline | None = None
         self._restart_cause = ""
         self._has_deferred_error = False  # the last poll saw an error, and waits for a kill that may be its cause
-        self._loss_report: ExitReport | None = None  # of the failure that this node has announced
+        self._failure_report: ExitReport | None = None  # of the failure that this node has announced
         self._snapshots_read = set[str]()  # the script's checkpoint files that the previous round has read
         self._restart_message = ""  # to show as soon as all have begun again
 
@@ -108,7 +108,7 @@ class RoundRunner:
     @property
     def keeps_processes(self) -> bool:
         """Whether the script joins no job and runs as under torchrun, so that a failure restarts all its processes."""
-        if self.has_peers or self._was_refused:
+        if self.has_peers or self._has_fallen_back:
             return True
         if self._no_worker_has_joined and (self._has_restarted or any(map(_runs_unchanged_script, self._ranks))):
             return True
@@ -179,7 +179,7 @@ class RoundRunner:
     @property
     def needs_new_job(self) -> bool:
         """Whether the nodes that fall back have to meet in a new job, as the elastic one has ended."""
-        return self._may_found_job and self._has_job_ended
+        return self._may_create_job and self._has_job_ended
 
     @property
     def _has_job_ended(self) -> bool:
@@ -192,7 +192,7 @@ class RoundRunner:
         They can't if the others may go on without this node, or if too few nodes are there.
         """
         service = self._ranks.service
-        if self.has_peers or not self._is_founder or not self.probation.concerns_workers():
+        if self.has_peers or not self._is_initial_node or not self.probation.concerns_workers():
             return False
         if service.view is None and service.error is None and service.min_nodes == service.max_nodes:
             return True
@@ -210,7 +210,7 @@ class RoundRunner:
 
         If so, tell the user, and prepare to run the script again as under torchrun.
         """
-        if not self._may_fall_back or self._was_refused:
+        if not self._may_fall_back or self._has_fallen_back:
             return False
         if (_are_ranks_pending() and not self._can_all_nodes_fall_back()) or (failure := self.probation.fail()) is None:
             return False
@@ -224,7 +224,7 @@ class RoundRunner:
 
     def _fall_back(self) -> None:
         """Note that the script runs as under torchrun from here on, and count its starts anew."""
-        self._was_refused = True
+        self._has_fallen_back = True
         self._announce(replace(self._announcement, round=0))  # the script sees a restart count of 0
         self._on_fallback()
 
@@ -257,7 +257,7 @@ class RoundRunner:
             self._watch_for_hang()
         if not self._is_round_running:
             self._prepare_round()
-        self._renew_expectations()
+        self._renew_join_deadlines()
 
     @property
     def _exit_codes(self) -> dict[Rank, int]:
@@ -270,12 +270,12 @@ class RoundRunner:
         exit_codes = self._exit_codes
         return [rank for rank in self._ranks.active if rank not in exit_codes]
 
-    def _renew_expectations(self) -> None:
+    def _renew_join_deadlines(self) -> None:
         """Keep the service from ending these processes, or the job, for coming late: they never join it."""
         timeouts = self._ranks.service.timeouts
         renew_after_s = min(timeouts.start_timeout_s, timeouts.wait_for_workers_s) / 2
-        if SYSTEM.monotonic() - self._expectations_renewed_s >= renew_after_s and self.keeps_processes:
-            self._expectations_renewed_s = SYSTEM.monotonic()
+        if SYSTEM.monotonic() - self._deadlines_renewed_s >= renew_after_s and self.keeps_processes:
+            self._deadlines_renewed_s = SYSTEM.monotonic()
             for rank in self._living_ranks:
                 self._ranks.expect_to_join(rank.process)
             if not self.has_peers:
@@ -286,7 +286,7 @@ class RoundRunner:
         self._steps.learn(node.running_record for node in self._peers.nodes().values())
         self._announce(replace(self._announcement, running_record=self._steps.poll()))
 
-    def _learn_records(self, nodes: Nodes) -> None:
+    def _keep_newest_record(self, nodes: Nodes) -> None:
         self._steps.learn(node.record for node in nodes.values())
 
     def _with_record(self, announcement: Announcement, nodes: Nodes) -> Announcement:
@@ -319,7 +319,7 @@ class RoundRunner:
             is_cause_known = self._has_deferred_error or any(exit_code < 0 for exit_code in failures.values())
             self._has_deferred_error = not is_cause_known
             if is_cause_known:
-                self._stop_round(self._first_loss(failures))
+                self._stop_round(self._first_failure_among(failures))
         elif rounds.is_ended_elsewhere(self._announcement, nodes):
             self._stop_round(None)
         elif not self._living_ranks:
@@ -333,14 +333,14 @@ class RoundRunner:
         self._announce(replace(self._announcement, stall=self._hang_watch.stall(pids)))
         hung_node = rounds.node_that_hangs(self._peers.nodes())
         if (loss := self._hang_watch.check(pids, hung_node, self._peers.node_id)) is not None:
-            self._loss_report = None
+            self._failure_report = None
             self._stop_round(loss)
 
-    def _first_loss(self, failures: dict[Rank, int]) -> ProcessLoss:
+    def _first_failure_among(self, failures: dict[Rank, int]) -> ProcessLoss:
         """Return the failure that has probably caused the others, given exit codes by rank, and keep its report."""
         losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
         first_rank = min(losses, key=lambda rank: losses[rank].order)
-        self._loss_report = self._ranks.exit_report(first_rank)
+        self._failure_report = self._ranks.exit_report(first_rank)
         return losses[first_rank]
 
     def _loss_of(self, rank: Rank, exit_code: int) -> ProcessLoss:
@@ -374,9 +374,9 @@ class RoundRunner:
         self._stop_deadline = Deadline(STOP_S)
         self._savers = {rank: Deadline(NEXT_FILE_S) for rank in self._living_ranks if self._steps.is_saving(rank)}
         self._signal_processes(signal.SIGTERM)
-        self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of(loss))
+        self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of_failure(loss))
 
-    def _time_of(self, loss: ProcessLoss | None) -> float | None:
+    def _time_of_failure(self, loss: ProcessLoss | None) -> float | None:
         """Return the wall time at which a failure has stopped the training, for the run's events.
 
         Return None if the training has stood still before: a process hung or was stopped, or a node is gone.
@@ -420,14 +420,14 @@ class RoundRunner:
         """
         self._kill_processes()
         error = self._ranks.service.error
-        self._may_found_job = self._was_refused and self._is_founder
-        if error is not None and self._was_refused and not self.needs_new_job:
+        self._may_create_job = self._has_fallen_back and self._is_initial_node
+        if error is not None and self._has_fallen_back and not self.needs_new_job:
             raise LaunchError(f"{error}; to run it as under torchrun on several nodes, set {OWN_PROCESSES}=1 on each")
         self._wait_for_peers(self._first_announcement())
 
     def rejoin_peers(self) -> None:
         """Announce this node again, after it has joined the job anew and its processes have been killed."""
-        self._may_found_job = False
+        self._may_create_job = False
         self._wait_for_peers(
             replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="", stall=None)
         )
@@ -444,14 +444,14 @@ class RoundRunner:
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and not self._stop_deadline.passed():
             self._signal_savers()
-            self._learn_records(self._peers.nodes())  # now, as a node that is leaving may soon be gone
+            self._keep_newest_record(self._peers.nodes())  # now, as a node that is leaving may soon be gone
             return
         self._kill_processes()
         nodes = self._peers.nodes()
         ready = replace(self._announcement, phase=RoundPhase.READY, running_record=None)
         self._announce(rounds.caught_up(self._with_record(ready, nodes), nodes))
         nodes = self._peers.nodes()
-        self._learn_records(nodes)
+        self._keep_newest_record(nodes)
         if self._steps.why_stopped:
             return
         if nodes and self._has_enough_nodes(nodes) and rounds.all_ready(self._announcement, nodes):
@@ -518,8 +518,8 @@ class RoundRunner:
         return decision.delay_s
 
     def _show_traceback(self, loss: ProcessLoss) -> None:
-        if self._loss_report is not None and self._loss_report.trace:
-            self._ranks.error_printer.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
+        if self._failure_report is not None and self._failure_report.trace:
+            self._ranks.error_printer.show(f"rank {loss.rank} (pid {loss.pid})", self._failure_report)
 
     def _begin_round(self, nodes: Nodes, delay_s: float) -> None:
         """Start all processes of this node again after `delay_s`, with the ranks and port agreed among `nodes`."""
@@ -530,7 +530,7 @@ class RoundRunner:
         self._is_round_running = True
         self._hang_watch = HangWatch(self._ranks.service, self._announcement.round)
         self._has_restarted = True
-        self._may_found_job = False
+        self._may_create_job = False
         self._began_wall_s = SYSTEM.wall()
         self._began_s = SYSTEM.monotonic() + delay_s
         for rank in self._ranks:
@@ -548,7 +548,7 @@ class RoundRunner:
         variables = {progress.ROUND_BEFORE: "", ALL_RESTART: "1" * self._has_own_group}
         if self._history.error_kind:
             variables |= progress.variables(self._began_wall_s, SYSTEM.wall())
-        if self._was_refused or self.has_peers:
+        if self._has_fallen_back or self.has_peers:
             variables[OWN_PROCESSES] = "1"
         if self._has_failed_probation:
             variables[UNPATCHED] = "1"
@@ -573,8 +573,8 @@ class RoundRunner:
         """End the job, and this agent with the script's own exit status."""
         error = loss.error or f"{loss.how}: {why}"
         self._peers.end_job(error)
-        if loss == self._announcement.loss and self._loss_report is not None:
-            error = self._loss_report.error  # in full
+        if loss == self._announcement.loss and self._failure_report is not None:
+            error = self._failure_report.error  # in full
         self._end_with(error, 1 if loss.error else shell_status(loss.exit_code))
 
     def _end_with(self, error: str, status: int) -> NoReturn:
@@ -584,7 +584,7 @@ class RoundRunner:
     def close(self) -> None:
         """Collect the script's last steps and end the probation; call this after all processes have been killed."""
         self._steps.close()
-        if self._is_founder:
+        if self._is_initial_node:
             self.probation.close()
 
     def let_end(self, deadline: Deadline) -> None:

@@ -51,7 +51,7 @@ class ScriptSteps:
         self._told_step: tuple[int, int] | None = None  # (step, checkpoint's step) of the last step event
         self._next_step_event = Deadline(0.0)
         self._shared: ResumeRecord | None = None  # the record that the other nodes were last sent
-        self._next_sharing = Deadline(0.0)
+        self._next_announcement = Deadline(0.0)
 
     def begin(self, cause: str) -> None:
         """Reset the board and the record, as all processes are about to start; `cause` is empty unless they restart."""
@@ -70,18 +70,18 @@ class ScriptSteps:
         """
         posted = self._board.record()
         self.learn([posted])
-        self._tell_start()
+        self._record_start_once()
         if posted is None:
             return None
-        shared = self._shared
-        is_urgent = shared is None or shared.verdict is not posted.verdict or not shared.checkpoints
-        if posted != shared and (is_urgent or self._next_sharing.passed()):
+        announced = self._shared
+        is_urgent = announced is None or announced.verdict is not posted.verdict or not announced.checkpoints
+        if posted != announced and (is_urgent or self._next_announcement.passed()):
             self._shared = posted
-            if shared is not None and posted.checkpoints != shared.checkpoints:
-                self._next_sharing = self._interval(ANNOUNCE_INTERVAL_MAX_S)
+            if announced is not None and posted.checkpoints != announced.checkpoints:
+                self._next_announcement = self._interval(ANNOUNCE_INTERVAL_MAX_S)
             stored_record.store(self._script.words, resumes.stopped(posted, self._board.steps()[0]))
         if self._next_step_event.passed():
-            self._tell_step(posted)
+            self._record_newest_step(posted)
         return self._shared
 
     def _interval(self, most_s: float) -> Deadline:
@@ -98,7 +98,7 @@ class ScriptSteps:
         self.learn([posted])
         self.record = resumes.stopped(self.record, steps_taken)
         if posted is not None:
-            self._tell_step(posted)
+            self._record_newest_step(posted)
             stored_record.store(self._script.words, self.record)
         elif stored := stored_record.of_this_run(self._script.words):  # rank 0's last announcement may not have come
             self.learn([resumes.with_steps_of_other_rank(stored, steps_taken)])
@@ -149,7 +149,7 @@ class ScriptSteps:
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    def _tell_start(self) -> None:
+    def _record_start_once(self) -> None:
         """Record the event of this start once, but not while the script may yet turn out to be elastic."""
         ranks = list(self._ranks)
         if self._has_told_start or any(rank.restart_at_s is not None for rank in ranks):
@@ -168,7 +168,7 @@ class ScriptSteps:
             cause=self._cause,
         )
 
-    def _tell_step(self, record: ResumeRecord) -> None:
+    def _record_newest_step(self, record: ResumeRecord) -> None:
         """Record the script's newest step as an event; at the first one of a restart, also tell whether it resumed."""
         if not record.is_training or not self._has_told_start:
             return

@@ -111,7 +111,7 @@ class ResumeWatch:
             step = record.initial.step if record.initial else 0
             record = replace(record, warm_up_steps=0, first_step_t=self._first_step_t)
         self._post(resumes.begun(record, verdict, Saved(step=step, fingerprint=fingerprint)))
-        self._drop_kept()
+        self._delete_backups()
 
     def _stop(self) -> NoReturn:
         """Stop a script that has ignored its checkpoint: put back the files that it has replaced, and tell the agent.
@@ -120,7 +120,7 @@ class ResumeWatch:
         might save.
         """
         try:
-            self._restore_kept()
+            self._restore_backups()
         finally:
             self._post(replace(self._record, verdict=Verdict.IGNORED))
             os.kill(os.getpid(), signal.SIGSTOP)
@@ -187,24 +187,24 @@ class ResumeWatch:
         record = self._record
         if record.is_training or not record.checkpoints or not self._is_checked:
             return
-        kept = hidden_beside(target, record.checkpoints[-1].fingerprint.weights, "kept")
+        backup = hidden_beside(target, record.checkpoints[-1].fingerprint.weights, "kept")
         if not is_overwritten:
             with contextlib.suppress(OSError):  # an earlier start has kept it, or the file system has no links
-                os.link(target, kept)
-        if not kept.exists():
-            write_file(kept, lambda copy: shutil.copy(target, copy))
+                os.link(target, backup)
+        if not backup.exists():
+            write_file(backup, lambda copy: shutil.copy(target, copy))
         if not self._kept:
-            atexit.register(self._drop_kept)
-        self._kept[target] = kept
+            atexit.register(self._delete_backups)
+        self._kept[target] = backup
 
-    def _restore_kept(self) -> None:
+    def _restore_backups(self) -> None:
         """Put back the files that the script has replaced before it turned out not to have loaded its checkpoint."""
-        for target, kept in self._kept.items():
+        for target, backup in self._kept.items():
             file = StagedFile(target, hidden_beside(target, "0", "partial"))  # rank 0's staging folder
-            file.publish(kept.replace(file.prepare(target.name)))
+            file.publish(backup.replace(file.prepare(target.name)))
             file.clean_up()
 
-    def _drop_kept(self) -> None:
+    def _delete_backups(self) -> None:
         """Delete the backups of the files that the script has replaced before its first step, unless it has failed."""
         if hasattr(sys, "last_value"):  # the script has failed, and its next start needs them
             return
