@@ -208,14 +208,14 @@ def _instantiations(left: list[int], workers: int, templates: Container[int]) ->
     survivors, or share all `workers` evenly; if neither fits, they are merged into fewer pipelines.
     """
     for pipelines in range(len(left), 0, -1):
-        sizes = [left, _even(workers, pipelines)] if pipelines == len(left) else [_even(workers, pipelines)]
+        sizes = [left, _even_sizes(workers, pipelines)] if pipelines == len(left) else [_even_sizes(workers, pipelines)]
         fitting = [each for each in sizes if all(size in templates for size in each)]
         if fitting:
             return fitting
     return []
 
 
-def _even(workers: int, pipelines: int) -> list[int]:
+def _even_sizes(workers: int, pipelines: int) -> list[int]:
     return [workers // pipelines + (i < workers % pipelines) for i in range(pipelines)]
 
 

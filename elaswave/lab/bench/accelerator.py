@@ -107,7 +107,7 @@ class Checks:
         self._shares = len(kinds) < 2
         self._workers = workers if self._shares else min(workers, len(kinds))
         by_nccl = not self._shares and self._device.startswith("cuda")
-        self._by = Collectives.NCCL if by_nccl else Collectives.GLOO
+        self._backend = Collectives.NCCL if by_nccl else Collectives.GLOO
         config = {"device": self._device, "workers": self._workers}
         self.result = Result(bench="accelerator", config=config, notes=[f"device: {len(kinds)} x {self._device}"])
         if not by_nccl:
@@ -214,16 +214,16 @@ class Checks:
             return
         alone = self._reference(kind)
         workers = self._workers
-        hurt, shown = self._train(kind, workers, kills, self._by)
-        equal = compare(alone, hurt)
-        errors = _errors(hurt)
-        why = equal.reason if len(hurt.faults) == len(kills) else f"{len(hurt.faults)} of {len(kills)} were killed"
-        is_equal = equal.verdict is Verdict.EQUAL and len(hurt.faults) == len(kills)
+        killed, output = self._train(kind, workers, kills, self._backend)
+        equal = compare(alone, killed)
+        errors = _errors(killed)
+        why = equal.reason if len(killed.faults) == len(kills) else f"{len(killed.faults)} of {len(kills)} were killed"
+        is_equal = equal.verdict is Verdict.EQUAL and len(killed.faults) == len(kills)
         self._tell(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
-        if kind not in TRAINERS or self._by is Collectives.NCCL:  # a Trainer always has the default backend, NCCL
-            carried = any(commit.collectives == self._by and commit.step > kills[-1] for commit in hurt.commits)
-            self._tell(f"{kind}: {self._by} carries sums again after the last loss", carried, errors)
-        self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
+        if kind not in TRAINERS or self._backend is Collectives.NCCL:  # a Trainer always has the default backend, NCCL
+            carried = any(commit.collectives == self._backend and commit.step > kills[-1] for commit in killed.commits)
+            self._tell(f"{kind}: {self._backend} carries sums again after the last loss", carried, errors)
+        self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", output))
 
     def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
         """Check that each worker has a GPU of its own at the end, and that no other process has memory there.
@@ -243,17 +243,17 @@ class Checks:
         Check that the job goes on, loses no other worker, and is bitwise equal to one worker's run.
         """
         alone = self._reference(kind)
-        strained, _ = self._train(kind, self._workers, (), self._by)
+        strained, _ = self._train(kind, self._workers, (), self._backend)
         for strain in STRAINS[kind]:
             has_happened = (self._folder / f"{kind}-{self._workers}" / strain).exists()
-            self._tell(f"{strain}: the job goes on", has_happened, f"{self._by} never carried sums of all workers")
-        losses = len({recovery.epoch for recovery in strained.recovered if recovery.lost})
+            self._tell(f"{strain}: the job goes on", has_happened, f"{self._backend} never carried sums of all workers")
+        failures = len({recovery.epoch for recovery in strained.recovered if recovery.lost})
         expected = 0 if kind == "sleep" else len(STRAINS[kind])
-        self._tell(f"{kind}: no other worker is lost", losses == expected, f"{losses} losses, not {expected}")
-        self._tell_bits(kind, alone, strained)
-        if kind == "sleep" and self._by is Collectives.NCCL:  # gloo gives up after 30 s
-            carried_steps = {commit.step for commit in strained.commits if commit.collectives == self._by}
-            other_steps = {commit.step for commit in strained.commits if commit.collectives != self._by}
+        self._tell(f"{kind}: no other worker is lost", failures == expected, f"{failures} losses, not {expected}")
+        self._record_bitwise_equality(kind, alone, strained)
+        if kind == "sleep" and self._backend is Collectives.NCCL:  # gloo gives up after 30 s
+            carried_steps = {commit.step for commit in strained.commits if commit.collectives == self._backend}
+            other_steps = {commit.step for commit in strained.commits if commit.collectives != self._backend}
             has_waited = max(other_steps, default=0) < min(carried_steps, default=0)
             self._tell(f"{kind}: NCCL waits for it", has_waited, _errors(strained))
 
@@ -265,12 +265,14 @@ class Checks:
         steps = SMALL_EXAMPLE_STEPS if self._size == SMALL else EXAMPLE_STEPS
         script = [str(EXAMPLE), f"--steps={steps}"]
         alone, _ = self._launch("sharded", 1, script)
-        hurt, _ = self._launch("sharded", self._workers, script, kills=[steps // 2])
-        self._tell("examples/sharded.py: a worker is killed", len(hurt.faults) == 1)
-        self._tell_bits("examples/sharded.py", alone, hurt)
-        if self._by is Collectives.NCCL:
-            was_used = any(commit.collectives == self._by and commit.step < steps // 2 for commit in hurt.commits)
-            self._tell("examples/sharded.py: NCCL was in use then", was_used, _errors(hurt))
+        with_kill, _ = self._launch("sharded", self._workers, script, kills=[steps // 2])
+        self._tell("examples/sharded.py: a worker is killed", len(with_kill.faults) == 1)
+        self._record_bitwise_equality("examples/sharded.py", alone, with_kill)
+        if self._backend is Collectives.NCCL:
+            was_used = any(
+                commit.collectives == self._backend and commit.step < steps // 2 for commit in with_kill.commits
+            )
+            self._tell("examples/sharded.py: NCCL was in use then", was_used, _errors(with_kill))
 
     def _beside_fsdp(self) -> None:
         """Time a sharded model's step under plain FSDP2 and under ElasWave, and record the times and their ratios."""
@@ -300,7 +302,7 @@ class Checks:
             raise BenchError(f"no step of {contender} was carried by NCCL")
         return max(times_ms)
 
-    def _tell_bits(self, name: str, alone: History, together: History) -> None:
+    def _record_bitwise_equality(self, name: str, alone: History, together: History) -> None:
         """Record whether the run `together` is bitwise equal to the single worker's run `alone`."""
         comparison = compare(alone, together)
         why = "; ".join(filter(None, (comparison.reason, _errors(together))))

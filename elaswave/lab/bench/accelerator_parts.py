@@ -82,7 +82,10 @@ def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) 
 
 def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
     """Check that the device's results are bitwise reproducible, and return by name whether each check holds."""
-    checks = {"training twice gives the same bits": _trained(device, small=small) == _trained(device, small=small)}
+    checks = {
+        "training twice gives the same bits": _weights_after_training(device, small=small)
+        == _weights_after_training(device, small=small)
+    }
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(512, 1024, generator=generator).to(device)
     flat = torch.randn(1024 * 1024 + 64, generator=generator).to(device)
@@ -90,19 +93,19 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
         ("a linear layer", lambda weight: linear(x, weight.view(1024, 1024)), 1 << 20),
         ("a layer norm", lambda weight: layer_norm(x, (1024,), weight), 1024),
     ):
-        for told, shift in SHIFTS.items():
+        for description, shift in SHIFTS.items():
             moved = flat.clone()
             moved[shift : size + shift] = flat[:size]
             equal = torch.equal(work(flat[:size]), work(moved[shift : size + shift]))
-            checks[f"{name} has the same bits with weights {told}"] = equal
+            checks[f"{name} has the same bits with weights {description}"] = equal
     # Values of many magnitudes, scaled below by arbitrary factors of both signs, exercise the fixed-point rounding.
     values = torch.randn(1 << 18, generator=generator) * torch.logspace(-12, 1.5, 1 << 18)
-    here = torch.zeros(1 << 18, dtype=torch.int64)
-    there = torch.zeros(1 << 18, dtype=torch.int64, device=device)
+    on_cpu = torch.zeros(1 << 18, dtype=torch.int64)
+    on_device = torch.zeros(1 << 18, dtype=torch.int64, device=device)
     for number in range(4):
-        loops.add_fixed(values * (number - 2.3), here)
-        in_torch.add_fixed((values * (number - 2.3)).to(device), there)
-    checks["exact sums have the bits of the CPU's"] = torch.equal(here, there.cpu())
+        loops.add_fixed(values * (number - 2.3), on_cpu)
+        in_torch.add_fixed((values * (number - 2.3)).to(device), on_device)
+    checks["exact sums have the bits of the CPU's"] = torch.equal(on_cpu, on_device.cpu())
     if device.type == "cuda":
         checks["attention over a padded batch needs no table of all pairs"] = _attends_in_blocks(device)
     if device.type in in_torch.KINDS:
@@ -134,7 +137,7 @@ def attention(device: torch.device, *, small: bool) -> dict[str, float]:
     return figures
 
 
-def _trained(device: torch.device, *, small: bool) -> list[bytes]:
+def _weights_after_training(device: torch.device, *, small: bool) -> list[bytes]:
     """Train a new model for three steps with plain torch, and return its parameters' bytes, to compare two runs."""
     steps = _plain(config_for(small=small, steps=2), device)
     for _ in range(2):
@@ -146,14 +149,14 @@ def _trained(device: torch.device, *, small: bool) -> list[bytes]:
 def copies(device: torch.device, *, small: bool) -> dict[str, float]:
     """Measure the speed of copies between device and host, and whether they overlap with computation."""
     size = 1 << 20 if small else 1 << 28
-    far = torch.ones(size, device=device)
-    near = torch.empty(size, pin_memory=True)
-    plain = torch.empty(size)
+    on_device = torch.ones(size, device=device)
+    pinned = torch.empty(size, pin_memory=True)
+    pageable = torch.empty(size)
     gigabytes = 4 * size / 1e9
     figures = {
-        "to pinned memory, GB/s": gigabytes / seconds(lambda: near.copy_(far, non_blocking=True)),
-        "from pinned memory, GB/s": gigabytes / seconds(lambda: far.copy_(near, non_blocking=True)),
-        "to plain memory, GB/s": gigabytes / seconds(lambda: plain.copy_(far)),
+        "to pinned memory, GB/s": gigabytes / seconds(lambda: pinned.copy_(on_device, non_blocking=True)),
+        "from pinned memory, GB/s": gigabytes / seconds(lambda: on_device.copy_(pinned, non_blocking=True)),
+        "to plain memory, GB/s": gigabytes / seconds(lambda: pageable.copy_(on_device)),
     }
     side = torch.Stream(device)
     width = 256 if small else 8192
@@ -166,7 +169,7 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
 
     def both() -> None:
         with side:
-            near.copy_(far, non_blocking=True)
+            pinned.copy_(on_device, non_blocking=True)
         compute()
 
     figures["products alone, ms"] = 1e3 * seconds(compute)
@@ -199,16 +202,16 @@ def _over_links(device: torch.device, size: int) -> dict[str, float]:
         group = device_group.DeviceGroup(cast(Group, twins), staging)
         part = sums.new_empty(size // 2)
         block = min(size, 2 * device_group.TRANSFER_BLOCK)
-        near, total = (devices.pinned(length, torch.int64, device=device) for length in (block, block // 2))
+        pinned, total = (devices.pinned(length, torch.int64, device=device) for length in (block, block // 2))
 
         def copy() -> None:
             for start in range(0, size, block):
-                near.copy_(sums[start : start + block], non_blocking=True)
+                pinned.copy_(sums[start : start + block], non_blocking=True)
                 part[start // 2 : (start + block) // 2].copy_(total, non_blocking=True)
 
         def reduce() -> None:
             for _ in range(0, size, block):
-                twins.reduce_scatter(near, total, [[(0, block // 2)]])
+                twins.reduce_scatter(pinned, total, [[(0, block // 2)]])
 
         times = [seconds(work) for work in (copy, reduce, lambda: group.reduce_scatter(sums, part))]
     copied, reduced, both = (1e3 * time_s for time_s in times)
@@ -352,8 +355,8 @@ def _script(config: Config) -> Iterator[Job]:
         job.keep(model, optimizer)
         for step in job.steps(DataLoader(data, 4, shuffle=True), batches_per_step=4, steps=STEPS):
             for batch in step:
-                shown, sizes, answers = devices.copy_to_device(batch, job.device)
-                cross_entropy(model(shown, sizes), answers).backward()
+                inputs, sizes, answers = devices.copy_to_device(batch, job.device)
+                cross_entropy(model(inputs, sizes), answers).backward()
             optimizer.step()
             yield job
 

@@ -86,7 +86,7 @@ class FieldNets:
 
         `prior` has further options of `FieldAdam`; by default it penalizes the divergence from the previous step.
         """
-        self._fields = _drawn(seeds, widths, torch.randn)
+        self._fields = _random_layers(seeds, widths, torch.randn)
         self._anneal_steps = steps if setting.annealed else 0
         self._step = 0
         self._noise = [torch.Generator().manual_seed(NOISE_SEED + seed) for seed in seeds]
@@ -120,7 +120,7 @@ class BinarisedNets:
     """Binarised nets, one lane per seed: weights and activations are signs, and each batch is normalized by itself."""
 
     def __init__(self, setting: Binarised, seeds: Sequence[int], widths: Sequence[int]) -> None:
-        drawn = _drawn(seeds, widths, torch.rand)
+        drawn = _random_layers(seeds, widths, torch.rand)
         self._setting = setting
         self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]  # uniform within ±0.05
         self._optimizer = MetaplasticAdam(self._weights, setting.lr, setting.metaplasticity)
@@ -175,7 +175,7 @@ def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
     return part
 
 
-def _drawn(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
+def _random_layers(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
     """Draw each layer's initial values for one net per seed, as a (seeds, in, out) parameter.
 
     Each net's values are a function of its seed. `draw` is such as `torch.randn`.
@@ -247,12 +247,15 @@ def run(
     cells = list(cells)
     for alpha in sorted({alpha for _, alpha in cells}):
         chosen = [similarity for similarity, other in cells if other == alpha]
-        seconds = torch.cat([_like(teacher, similarity, generator) for similarity in chosen])
-        firsts = teacher.repeat(len(chosen), 1)
+        second_teachers = torch.cat([_similar_teachers(teacher, similarity, generator) for similarity in chosen])
+        first_teachers = teacher.repeat(len(chosen), 1)
         prior = learned.repeat(len(chosen), 1)
-        x, y = _patterns(seconds, alpha, generator)
-        held, free = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
-        errors = [binary.generalisation_error(*pair) for pair in ((held, firsts), (free, firsts), (held, seconds))]
+        x, y = _patterns(second_teachers, alpha, generator)
+        penalized, free = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
+        errors = [
+            binary.generalisation_error(*pair)
+            for pair in ((penalized, first_teachers), (free, first_teachers), (penalized, second_teachers))
+        ]
         lanes = zip(*(error.view(-1, scale.runs).tolist() for error in errors), strict=True)
         for similarity, (first, without, second) in zip(chosen, lanes, strict=True):
             theory = THEORY[similarity, alpha]
@@ -276,12 +279,14 @@ def part_on_teachers(seed: int, scale: Scale) -> Experiment:
     def apart(theory: str) -> float:
         """Return the largest gap between a measured mean error and the prediction of this `theory`, over all cells."""
         errors = "first_error", "second_error"
-        return max(abs(of[error] - of[f"{error}_in_{theory}"]) for of in means for error in errors)
+        return max(abs(cell[error] - cell[f"{error}_in_{theory}"]) for cell in means for error in errors)
 
-    protected = min(of["first_error_without_divergence"] - of["first_error"] for of in means)
+    protected = min(cell["first_error_without_divergence"] - cell["first_error"] for cell in means)
     name = "two teachers"
     published = "theory_as_published"
-    cells = {f"{name}: alike by {like:g}, {alpha:g} patterns per weight": of for (like, alpha), of in by_cell.items()}
+    cells = {
+        f"{name}: alike by {like:g}, {alpha:g} patterns per weight": cell for (like, alpha), cell in by_cell.items()
+    }
     return Experiment(
         bench=name,
         about="A perceptron of binary weights learns from one teacher, then from another; theory foretells its errors.",
@@ -316,7 +321,7 @@ def _signs(shape: tuple[int, ...], generator: torch.Generator) -> Tensor:
     return torch.randint(0, 2, shape, generator=generator) * 2.0 - 1
 
 
-def _like(teacher: Tensor, similarity: float, generator: torch.Generator) -> Tensor:
+def _similar_teachers(teacher: Tensor, similarity: float, generator: torch.Generator) -> Tensor:
     """Draw teachers whose mean overlap with the given ones is `similarity`."""
     kept = torch.rand(teacher.shape, generator=generator) < (1 + similarity) / 2
     return torch.where(kept, teacher, -teacher)

@@ -132,8 +132,8 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResul
     references = dict[object, History]()
 
     def enough() -> bool:
-        hurt = sum(run.tally["faults"] for run in played)
-        return len(played) >= runs and (hurt >= arguments.faults or len(played) >= MORE_RUNS * runs)
+        faults = sum(run.tally["faults"] for run in played)
+        return len(played) >= runs and (faults >= arguments.faults or len(played) >= MORE_RUNS * runs)
 
     with closing(Starter("elaswave.engines.sharded.engine")) as starter:
         while not enough():

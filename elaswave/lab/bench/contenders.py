@@ -132,11 +132,11 @@ class RestartJob(LoggedJob):
             self._start_node(processes, number, self._workers // nodes)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
-        more = list(self._rendezvous)
-        if more:  # pin the store to node 0: no agent survives the death of its host
-            more.append(f"--rdzv-conf=last_call_timeout=2,keep_alive_interval=1,is_host={int(number == 0)}")
+        options = list(self._rendezvous)
+        if options:  # pin the store to node 0: no agent survives the death of its host
+            options.append(f"--rdzv-conf=last_call_timeout=2,keep_alive_interval=1,is_host={int(number == 0)}")
         variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-        self._launch(processes, f"torchrun-{number}", workers, more, variables)
+        self._launch(processes, f"torchrun-{number}", workers, options, variables)
 
     def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL the second torchrun for a node's failure, else the first; return the wall seconds just before.

@@ -60,11 +60,13 @@ def judged(
     Returns:
         The experiment, and the champion's lead in accuracy over each contender, in percentage points.
     """
-    as_dicts = {of: asdict(setting) for of, setting in settings.items()}
+    as_dicts = {method: asdict(setting) for method, setting in settings.items()}
     intervals = {}
     part = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
     by_seed = [dict(zip(runs, each, strict=True)) for each in zip(*runs.values(), strict=True)]
-    by_contender = gathered([{of: scores(run.matrix, run.untrained) for of, run in each.items()} for each in by_seed])
+    by_contender = gathered(
+        [{method: scores(run.matrix, run.untrained) for method, run in each.items()} for each in by_seed]
+    )
     leads = {}
     ahead = f"{champion.partition(',')[0].lower()}_ahead"
     for contender, figures in by_contender.items():
@@ -103,9 +105,9 @@ def _accuracies(part: Experiment) -> list[Table | Text]:
     order = sorted(part.accuracies, key=lambda contender: -part.accuracies[contender].mean)
     chart = Table("contender", "from 0 to 1", "accuracy", title="Mean on all tasks at the end, with its 95 % interval")
     for contender in order:
-        of = part.accuracies[contender]
-        bar = Bar(1, of.mean - of.half_width, of.mean + of.half_width, width=PAGE_WIDTH // 2)
-        chart.add_row(contender, bar, str(of))
+        accuracy = part.accuracies[contender]
+        bar = Bar(1, accuracy.mean - accuracy.half_width, accuracy.mean + accuracy.half_width, width=PAGE_WIDTH // 2)
+        chart.add_row(contender, bar, str(accuracy))
     pieces: list[Table | Text] = [chart] if order else []
     if not part.matrices:
         return pieces
@@ -170,13 +172,13 @@ def run(arguments: argparse.Namespace) -> Result:
             PROGRESS.tell(name)
             done[name] = _alone(PARTS[name], arguments)
     else:
-        _beside_one_another(chosen, workers, arguments, done)
+        _run_in_pool(chosen, workers, arguments, done)
     if arguments.page:
         arguments.page.write_text(render({name: done[name] for name in chosen}))
     return _result(arguments, done)
 
 
-def _beside_one_another(
+def _run_in_pool(
     chosen: Sequence[str], workers: int, arguments: argparse.Namespace, done: dict[str, Experiment]
 ) -> None:
     """Run the chosen parts in a pool of processes, and store each result in `done` when it is ready."""
@@ -256,7 +258,9 @@ def part_on_stream(name: str, stream: Stream, seeds: Sequence[int], draws: int) 
     part.targets += [at_least(f"{over} {other}, points", leads[other], points) for other, points in ahead.items()]
     if name == PERMUTED:
         separate = perceptrons.EWC_SEPARATE
-        states = [part.contenders[f"{name}: {of}"]["state_multiple"] for of in (perceptrons.CLASSP_FREE, separate)]
+        states = [
+            part.contenders[f"{name}: {method}"]["state_multiple"] for method in (perceptrons.CLASSP_FREE, separate)
+        ]
         part.targets.append(at_least(f"{over} separate EWC, points", leads[separate], -2))
         state = states[0].median / states[1].median
         part.targets.append(at_most(f"{name}: CLASSP's state over separate EWC's", state, 1 / 8))

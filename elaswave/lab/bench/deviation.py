@@ -43,9 +43,9 @@ def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int],
     """
     counts = [min(full, replicas[step]) for step in sorted(replicas)]
     changed = next(at for at, count in enumerate(counts) if count != full)
-    wounded = Emulation(config, behaviour, full).run(counts)
-    unharmed = Emulation(config, behaviour, full).run([full] * len(counts))
-    gaps = [abs(ours - theirs) for ours, theirs in zip(wounded, unharmed, strict=True)]
+    with_failures = Emulation(config, behaviour, full).run(counts)
+    healthy = Emulation(config, behaviour, full).run([full] * len(counts))
+    gaps = [abs(ours - theirs) for ours, theirs in zip(with_failures, healthy, strict=True)]
     return fmean(gaps[changed + 1 :] or [0.0])  # a step's update shows only in the next step's loss
 
 
@@ -79,14 +79,14 @@ class Emulation(Workload):
         self._full = full
         self._parameters = list(self.model.parameters())
         self._optimizer = self.optimizer(self.model)
-        self._ranked = RankStreams(config.training.seed)
+        self._rank_streams = RankStreams(config.training.seed)
 
     def run(self, replicas: Sequence[int]) -> list[float]:
         """Train one step for each item of `replicas`, with that many replicas, and return each step's loss."""
         losses = []
         micro_batches = range(self.config.micro_batches)
         for step, count in enumerate(replicas, start=1):
-            self._ranked.resize(count)
+            self._rank_streams.resize(count)
             with torch.no_grad():
                 losses.append(sum(self._part_of_loss(step, number, self._streams).item() for number in micro_batches))
             parts = self._gradient(step, count).split([parameter.numel() for parameter in self._parameters])
@@ -114,8 +114,8 @@ class Emulation(Workload):
 
     def _share(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
         """Return the flat gradient of these micro-batches, as computed by one rank."""
-        self._ranked.rank = rank
-        streams = self._ranked if self._behaviour is Behaviour.RANK_RNG else self._streams
+        self._rank_streams.rank = rank
+        streams = self._rank_streams if self._behaviour is Behaviour.RANK_RNG else self._streams
         losses = torch.stack([self._part_of_loss(step, micro_batch, streams) for micro_batch in micro_batches])
         return parameters_to_vector(torch.autograd.grad(losses.sum(), self._parameters))
 

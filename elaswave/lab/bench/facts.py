@@ -97,11 +97,11 @@ class Lesson:
 
 def draw_facts(seed: int, count: int, *, for_tuning: bool) -> list[tuple[str, str]]:
     """Draw invented facts as (prompt, answer) pairs. The facts for tuning are about other people."""
-    draws = random.Random(seed)
+    rng = random.Random(seed)
     facts = []
-    for surname in draws.sample(SURNAMES[for_tuning::2], count):  # odd positions for tuning, even ones otherwise
-        relation = draws.choice(list(ANSWERS))
-        facts.append((f"{draws.choice(FIRST_NAMES)} {surname} {relation}", f" {draws.choice(ANSWERS[relation])}"))
+    for surname in rng.sample(SURNAMES[for_tuning::2], count):  # odd positions for tuning, even ones otherwise
+        relation = rng.choice(list(ANSWERS))
+        facts.append((f"{rng.choice(FIRST_NAMES)} {surname} {relation}", f" {rng.choice(ANSWERS[relation])}"))
     return facts
 
 
@@ -279,8 +279,8 @@ def part(seeds: Sequence[int], scale: Scale) -> Experiment:
 def targets(runs: Sequence[Run]) -> list[Target]:
     """Return the targets that all contenders learn all facts, and that EWC forgets no more than plain LoRA."""
     growth = "perplexity_growth_percent"
-    accuracy = min(figures["new_accuracy"] for of in runs for figures in of.values())
-    excess = max(of[EWC_LORA][growth] - of[LORA][growth] for of in runs)
+    accuracy = min(figures["new_accuracy"] for seed_run in runs for figures in seed_run.values())
+    excess = max(seed_run[EWC_LORA][growth] - seed_run[LORA][growth] for seed_run in runs)
     return [
         at_least("facts: new accuracy, worst contender and seed", accuracy, 1),
         at_most("facts: growth of perplexity with EWC less that of plain LoRA, points, worst seed", excess, 0),

@@ -240,16 +240,16 @@ class BatchEwcLearner(_RecordingLearner):
     def __init__(self, method: BatchEwc, weights: dict[str, nn.Parameter]) -> None:
         super().__init__(method.lr, weights)
         self._images = method.images
-        self._springs = EWC(2 * method.strength)  # `EWC` halves its penalty, and GEM's repository doesn't
+        self._ewc = EWC(2 * method.strength)  # `EWC` halves its penalty, and GEM's repository doesn't
 
     def _correct_gradients(self) -> None:
         """Add the gradient of EWC's penalty, which pulls the weights towards those of earlier tasks."""
-        self._springs.pull(self._weights)
+        self._ewc.pull(self._weights)
 
     def _remember(self, x: Tensor, y: Tensor) -> None:
         """Anchor the present weights, with the squared gradient on the task's first images as their importance."""
         loss = loss_of(self.logits(x[:, : self._images]), y[:, : self._images])
-        self._springs.consolidate(mean_squares(self._weights, [loss]), self._weights)
+        self._ewc.consolidate(mean_squares(self._weights, [loss]), self._weights)
 
 
 class GemLearner(_RecordingLearner):

@@ -70,15 +70,15 @@ class Meter:
     def __init__(self) -> None:
         self._path = Path(os.environ["ELASWAVE_RUN_FOLDER"]) / METERS / f"{os.getpid()}.jsonl"
         self._path.parent.mkdir(exist_ok=True)
-        self._start_mib = _most_mib()
+        self._start_mib = _peak_mib()
 
     def on_step_committed(self, event: Mapping[str, Any]) -> None:
-        row = {"step": event["step"], "cpu_s": time.process_time(), "mib": _most_mib() - self._start_mib}
+        row = {"step": event["step"], "cpu_s": time.process_time(), "mib": _peak_mib() - self._start_mib}
         with self._path.open("a") as file:
             file.write(json.dumps(row) + "\n")
 
 
-def _most_mib() -> float:
+def _peak_mib() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
 
 

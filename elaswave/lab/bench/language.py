@@ -112,9 +112,9 @@ def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
 
     def over(other: str) -> float:
         """Return EWC-LoRA's perplexity on the old source divided by that of `other`, for the worst seed."""
-        return max(of["EWC-LoRA"]["old_perplexity"] / of[other]["old_perplexity"] for of in runs)
+        return max(seed_run["EWC-LoRA"]["old_perplexity"] / seed_run[other]["old_perplexity"] for seed_run in runs)
 
-    accuracy = min(of["EWC-LoRA"]["new_accuracy"] for of in runs)
+    accuracy = min(seed_run["EWC-LoRA"]["new_accuracy"] for seed_run in runs)
     return [
         at_most("language: EWC-LoRA's old perplexity over the base model's, worst seed", over("base"), 2),
         at_most("language: the same over that of LoRA at the same rate", over(UNHELD), 0.2),

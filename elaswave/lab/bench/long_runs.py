@@ -51,7 +51,7 @@ def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
     last = max(steps)
     saving = [f"--checkpoint.every_steps={math.gcd(*steps)}", f"--checkpoint.keep={last}"]
     runs = (
-        (_elastic(folder, *saving, f"--checkpoint.folder={folder / 'checkpoints'}"), {}),
+        (_elaswave_command(folder, *saving, f"--checkpoint.folder={folder / 'checkpoints'}"), {}),
         (_plain(folder), {"SAVE_AT": " ".join(map(str, steps))}),
     )
     for command, variables in runs:
@@ -68,7 +68,7 @@ def measure(step: int, folder: Path) -> dict[str, float]:
         library_s = processes.wait(lambda: _first(stamps), TIMEOUT_S, "the library's resume").t - began
     checkpoint = folders.path_of_step(folder / "checkpoints", step)
     began = time.time()
-    with _started(_elastic(folder, f"--checkpoint.resume={checkpoint}"), {}) as (processes, stamps):
+    with _started(_elaswave_command(folder, f"--checkpoint.resume={checkpoint}"), {}) as (processes, stamps):
         resume_s = processes.wait(lambda: _first(stamps), TIMEOUT_S, "the resume").t - began
         processes.wait(_has_reached(stamps, step + SETTLE_STEPS), TIMEOUT_S, "the first steps")
         pids = {stamp.pid for stamp in _read(stamps)}
@@ -94,7 +94,7 @@ def ratios_of(
     return ratios
 
 
-def _elastic(folder: Path, *options: str) -> list[str]:
+def _elaswave_command(folder: Path, *options: str) -> list[str]:
     return ["elaswave.cli.main", "run", f"--workers={WORKERS}", "--spares=0", *options, str(folder / "elastic.py")]
 
 

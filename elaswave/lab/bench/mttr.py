@@ -336,12 +336,12 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             label = f"{name}, {title}" if len(groups) > 1 or arguments.sizes else name
             if metrics := figures(its_rows):
                 result.contenders[label] = metrics
-            home = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
-            if name == home or home not in contenders:
+            baseline = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
+            if name == baseline or baseline not in contenders:
                 continue
             for metric in ("mttr_s", "stall_s"):
-                if pairs := _ratios(its_rows, contenders[home], metric):
-                    result.ratios[f"{label} / {home}, {metric}"] = spread(pairs)
+                if pairs := _ratios(its_rows, contenders[baseline], metric):
+                    result.ratios[f"{label} / {baseline}, {metric}"] = spread(pairs)
         result.targets += _targets_by_size(title, contenders)
     result.contenders |= summary({f"{workers} workers in miniature": parts for workers, parts in grown.items()})
     result.targets += targets_of(result, min(arguments.workers))
@@ -398,9 +398,9 @@ def _rounds(
             PROGRESS.tell(f"{case}, repetition {repetition + 1} of {arguments.repetitions}: {name}")
             contender = CONTENDERS[name]
             outcome = limit_s = None
-            cannot = contender.cannot.get(blow, too_large)
-            why = cannot
-            if not cannot:
+            why_impossible = contender.cannot.get(blow, too_large)
+            why = why_impossible
+            if not why_impossible:
                 try:
                     job = contender.make(config, workers, arguments.checkpoint_steps)
                     if millions:
@@ -411,7 +411,7 @@ def _rounds(
                 except BenchError as error:
                     why = str(error)
             row = {"contender": name, "blow": blow, "workers": workers, "repetition": repetition, "millions": millions}
-            events = "" if cannot else str(raw.relative_to(folder))
+            events = "" if why_impossible else str(raw.relative_to(folder))
             yield Row(**row, raw=events, outcome=outcome, why=why, limit_s=limit_s)
 
 

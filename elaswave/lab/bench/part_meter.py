@@ -61,7 +61,7 @@ class PartMeter:
         self._count: Callable[[], int] = lambda: 0
         self._taken = dict.fromkeys(PARTS, 0)
         self._part = REST
-        self._at = 0
+        self._last_reading = 0
         self._unit = ""  # empty until `begin` chooses what to count
 
     def begin(self) -> None:
@@ -69,18 +69,18 @@ class PartMeter:
         instructions = counter()
         self._count = instructions or time.process_time_ns
         self._unit = "m_instructions" if instructions else "cpu_ms"
-        self._at = self._count()
+        self._last_reading = self._count()
 
     def skip(self) -> None:
         """Leave out what has been counted since the last part was entered, such as waiting for other contenders."""
-        self._at = self._count()
+        self._last_reading = self._count()
 
     def enter(self, part: str) -> None:
         """Charge the count since the last call to the current part, and begin `part`."""
         now = self._count()
-        self._taken[self._part] += now - self._at
+        self._taken[self._part] += now - self._last_reading
         self._part = part
-        self._at = now
+        self._last_reading = now
 
     def follow(self, member: Any) -> None:
         """Patch a job's member, so that each point of a step that it reaches begins the matching part."""

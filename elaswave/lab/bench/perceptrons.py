@@ -118,14 +118,16 @@ _TUNED: Mapping[str, Mapping[str, Sequence[float]]] = {
 }
 
 
-def _known(at: int) -> dict[str, Setting]:
+def _known(stream_index: int) -> dict[str, Setting]:
     """Return each contender's best hyperparameters for one stream of tasks, given by its index in `STREAMS`.
 
     `_TUNED` lists each tuned value per stream. These are put into the contender's fixed setting, which is the first
     item of its entry in `DRAWS`, the search space.
     """
-    chosen = {name: {key: values[at] for key, values in tuned.items()} for name, tuned in _TUNED.items()}
-    return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in chosen.items()}
+    tuned_values = {
+        name: {key: values[stream_index] for key, values in tuned.items()} for name, tuned in _TUNED.items()
+    }
+    return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in tuned_values.items()}
 
 
 KNOWN: Mapping[str, Mapping[str, Setting]] = {stream: _known(at) for at, stream in enumerate(STREAMS)}
@@ -225,20 +227,20 @@ class Perceptrons:
         self._setting = setting
         self._weights = weights
         self._optimizer = make_optimizer(setting, weights.values(), first_task_steps)
-        self._springs = None if setting.strength is None else EWC(setting.strength, online=setting.online)
+        self._ewc = None if setting.strength is None else EWC(setting.strength, online=setting.online)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
         self._optimizer.zero_grad()
         loss_of(logits(self._weights, x), y).backward()
-        if self._springs is not None:
-            self._springs.pull(self._weights)  # adds the gradient of EWC's penalty
+        if self._ewc is not None:
+            self._ewc.pull(self._weights)  # adds the gradient of EWC's penalty
         self._optimizer.step()
 
     def end_task(self, task: Task) -> None:
         """Anchor the weights with this task's importances if EWC is on, and reset a `forgetful` setting's optimizer."""
-        if self._springs is not None:
+        if self._ewc is not None:
             fisher = importance(self._weights, task.train_x, task.train_y, self._setting.fisher)
-            self._springs.consolidate(fisher, self._weights)
+            self._ewc.consolidate(fisher, self._weights)
         if self._setting.forgetful:
             self._optimizer = make_optimizer(self._setting, self._weights.values(), 0)
 
@@ -276,7 +278,7 @@ def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -
     batch's squared mean gradient for true classes. Both are compared in https://arxiv.org/abs/2502.11756.
     """
     if kind == EXACT:
-        return _exact(weights, x)
+        return _exact_fisher(weights, x)
     whole = x.shape[1] - x.shape[1] % BATCH
     batches = zip(x[:, :whole].split(BATCH, 1), y[:, :whole].split(BATCH, 1), strict=True)
     return mean_squares(weights, (loss_of(logits(weights, inputs), targets) for inputs, targets in batches))
@@ -294,7 +296,7 @@ def descend(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
 
 
 @torch.no_grad()
-def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
+def _exact_fisher(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
     """Compute the exact Fisher diagonal in closed form, for all samples and classes in one backward pass.
 
     A sample's squared gradient by a linear layer's weights is a product of two squares: its input's, and that of the
@@ -304,9 +306,9 @@ def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
     inputs = [x]
     for layer in range(depth - 1):
         inputs.append(torch.baddbmm(weights[f"bias_{layer}"], inputs[-1], weights[f"weight_{layer}"]).relu())
-    chances = logits(weights, x).double().softmax(-1)  # slopes are small differences
-    by_class = chances[:, :, None] - torch.eye(chances.shape[-1])  # (lanes, samples, class taken as true, outputs)
-    slopes = (by_class * chances[..., None].sqrt()).float()  # weights their squares by the probabilities
+    probs = logits(weights, x).double().softmax(-1)  # slopes are small differences
+    by_class = probs[:, :, None] - torch.eye(probs.shape[-1])  # (lanes, samples, class taken as true, outputs)
+    slopes = (by_class * probs[..., None].sqrt()).float()  # weights their squares by the probabilities
     importances: dict[str, Tensor] = {}
     for layer in reversed(range(depth)):
         squares = slopes.square().sum(2)

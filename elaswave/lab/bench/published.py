@@ -94,11 +94,11 @@ def effective_time(policy: str, devices: int, days: float, **costs: Any) -> floa
     )
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
     drawn = failures(cluster, hours, np.random.default_rng(0))
-    pays = {policy: replace(COSTS[policy], **costs)}
-    account = live(cluster, SimulatedJob(work=work, step_s=10.0), drawn, hours, Timeouts(), pays)[policy]
-    moving = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
-    gained = account.done_s + account.again_s
-    return moving * account.done_s / gained if gained else 0.0
+    costs_by_policy = {policy: replace(COSTS[policy], **costs)}
+    account = live(cluster, SimulatedJob(work=work, step_s=10.0), drawn, hours, Timeouts(), costs_by_policy)[policy]
+    running_share = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
+    computed_s = account.done_s + account.again_s
+    return running_share * account.done_s / computed_s if computed_s else 0.0
 
 
 ELASWAVE = "https://arxiv.org/abs/2510.00606"

@@ -120,7 +120,7 @@ class Contestant:
         for repetition in range(repetitions + 1):  # the first warms everything up
             first = repetition % len(CONTENDERS)
             for name in CONTENDERS[first:] + CONTENDERS[:first]:
-                (self._edited if name in self.meshes else self._rebuilt)(name)
+                (self._edited if name in self.meshes else self._time_rebuild)(name)
         for links in self.meshes.values():
             links.close()
         return {name: laps[-repetitions:] for name, laps in self.laps.items()}
@@ -164,7 +164,7 @@ class Contestant:
         time.sleep(QUIET_S)
         return self.me.meet()
 
-    def _rebuilt(self, name: str) -> None:
+    def _time_rebuild(self, name: str) -> None:
         """Time a rebuild of torch's process groups, which have been used and still contain the lost rank."""
         os.environ[LAZY] = str(int(name == FULL_LAZY))  # gloo reads it when it makes a device
         rank = self.me.rank

@@ -127,12 +127,12 @@ def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, cou
     deadline = Deadline(seconds)
     while not deadline.passed():
         pause = Deadline(arguments.every)
-        last_act = deadline.left_s() < LAST_ACT * seconds
-        home = job.node_of(spared)
-        ranks = sorted(rank for rank, pid in job.members.items() if last_act or pid != spared)
+        spares_nobody = deadline.left_s() < LAST_ACT * seconds
+        spared_node = job.node_of(spared)
+        ranks = sorted(rank for rank, pid in job.members.items() if spares_nobody or pid != spared)
         kind = rng.choices(list(FAULT_KINDS), [weight for weight, _, _ in FAULT_KINDS.values()])[0]
         victims = rng.sample(ranks, FAULT_KINDS[kind][1])  # as many as this kind hits; none for a node's fault
-        job.strike(kind, victims, rng.choice([node for node in job.nodes if last_act or node != home]), rng)
+        job.strike(kind, victims, rng.choice([node for node in job.nodes if spares_nobody or node != spared_node]), rng)
         counts[kind] += 1
         PROGRESS.tell(
             f"{sum(counts.values())} faults, {job.recoveries} recoveries; {deadline.left_s() / 60:.0f} min left"

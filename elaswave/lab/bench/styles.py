@@ -183,8 +183,8 @@ def make_world(seed: int, scale: Scale) -> World:
         digit_judge = _judge(DIGITS)
         critic = _judge(1, hidden=2)
     pictures = Pictures()
-    _learn_words(encoders, pictures, scale.encoder_steps, generator)
-    _learn_images(source, critic, pictures.styled[0], scale.generator_steps, generator)
+    _train_encoders(encoders, pictures, scale.encoder_steps, generator)
+    _train_gan(source, critic, pictures.styled[0], scale.generator_steps, generator)
     _learn_to_judge(style_judge, digit_judge, pictures, scale.judge_steps, generator)
     for module in (encoders, source.mapping, style_judge, digit_judge):
         module.requires_grad_(False)
@@ -216,39 +216,37 @@ def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
     return encoders, source, Wording(before=before, changes=changes, loss=float(loss))
 
 
-def _learn_words(encoders: SmallEncoders, pictures: Pictures, steps: int, generator: torch.Generator) -> None:
+def _train_encoders(encoders: SmallEncoders, pictures: Pictures, steps: int, generator: torch.Generator) -> None:
     """Train the image and text encoders with a contrastive loss, as CLIP is trained."""
-    warmth = nn.Parameter(torch.tensor(2.3))
-    optimizer = torch.optim.Adam([*encoders.parameters(), warmth], 2e-3)
+    logit_scale = nn.Parameter(torch.tensor(2.3))
+    optimizer = torch.optim.Adam([*encoders.parameters(), logit_scale], 2e-3)
     for _ in range(steps):
         images, style, digit = pictures.draw(128, 0.08, generator)
         # Some captions leave out the digit (40 %) or else the style (15 %); the index after the last means "any".
-        silent = torch.rand((2, 128), generator=generator)
-        said_digit = torch.where(silent[0] < 0.4, DIGITS, digit)
-        said_style = torch.where((silent[1] < 0.15) & (said_digit < DIGITS), len(STYLES), style)
-        said = said_digit * (len(STYLES) + 1) + said_style
-        alike = (said[:, None] == said).float()
-        scaled = warmth.exp().clamp(max=60) * embed_images(encoders, images)
-        near = scaled @ embed_texts(encoders, {"input_ids": torch.stack([said_style, said_digit], 1)}).T
-        wanted = alike / alike.sum(1, keepdim=True)
-        descend(optimizer, -(wanted * (near.log_softmax(1) + near.T.log_softmax(1))).sum(1).mean())
+        masking = torch.rand((2, 128), generator=generator)
+        said_digit = torch.where(masking[0] < 0.4, DIGITS, digit)
+        said_style = torch.where((masking[1] < 0.15) & (said_digit < DIGITS), len(STYLES), style)
+        caption_ids = said_digit * (len(STYLES) + 1) + said_style
+        alike = (caption_ids[:, None] == caption_ids).float()
+        scaled = logit_scale.exp().clamp(max=60) * embed_images(encoders, images)
+        logits = scaled @ embed_texts(encoders, {"input_ids": torch.stack([said_style, said_digit], 1)}).T
+        targets = alike / alike.sum(1, keepdim=True)
+        descend(optimizer, -(targets * (logits.log_softmax(1) + logits.T.log_softmax(1))).sum(1).mean())
 
 
-def _learn_images(
-    source: SmallGenerator, critic: nn.Module, real: Tensor, steps: int, generator: torch.Generator
-) -> None:
+def _train_gan(source: SmallGenerator, critic: nn.Module, real: Tensor, steps: int, generator: torch.Generator) -> None:
     """Train the generator against the critic as a GAN, with a penalty on the critic's gradient at real images."""
     source_optimizer, critic_optimizer = (
         torch.optim.Adam(part.parameters(), 1e-3, betas=(0.0, 0.99)) for part in (source, critic)
     )
     for _ in range(steps):
-        shown = real[torch.randint(0, len(real), (64,), generator=generator)].requires_grad_()
+        real_batch = real[torch.randint(0, len(real), (64,), generator=generator)].requires_grad_()
         with torch.no_grad():
             generated = source(source.latents(64, generator))
-        believed = critic(shown)
-        (slope,) = torch.autograd.grad(believed.sum(), shown, create_graph=True)
-        critic_loss = functional.softplus(-believed).mean() + functional.softplus(critic(generated)).mean()
-        descend(critic_optimizer, critic_loss + slope.square().sum(1).mean())
+        real_logits = critic(real_batch)
+        (gradient,) = torch.autograd.grad(real_logits.sum(), real_batch, create_graph=True)
+        critic_loss = functional.softplus(-real_logits).mean() + functional.softplus(critic(generated)).mean()
+        descend(critic_optimizer, critic_loss + gradient.square().sum(1).mean())
         descend(source_optimizer, functional.softplus(-critic(source(source.latents(64, generator)))).mean())
 
 

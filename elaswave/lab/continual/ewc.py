@@ -94,7 +94,7 @@ class ElasticWeights(Penalty):
         self.importances[name] = placed_like(importance, parameter)
         self.anchors[name] = placed_like(anchor, parameter)
 
-    def _stretches(self) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
+    def _offsets_from_anchors(self) -> Iterator[tuple[nn.Parameter, Tensor, Tensor]]:
         """Yield each held parameter, with the importance of its local shard and that shard's offset from the anchor."""
         for name, parameter in self.parameters().items() if self.anchors else ():
             yield parameter, local(self.importances[name]), local(parameter) - local(self.anchors[name])
@@ -105,7 +105,7 @@ class ElasticWeights(Penalty):
 
         It does nothing before the first measurement, and sends nothing.
         """
-        for parameter, importance, stretch in self._stretches():
+        for parameter, importance, stretch in self._offsets_from_anchors():
             if not parameter.requires_grad:
                 continue
             # Not addcmul: fused kernels round by an element's place in its shard.
@@ -121,7 +121,7 @@ class ElasticWeights(Penalty):
     def penalty(self) -> float:
         """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
-        for parameter, importance, stretch in self._stretches():
+        for parameter, importance, stretch in self._offsets_from_anchors():
             summed: Any = placed_like(importance * stretch.square(), parameter).sum()
             total += float(summed.full_tensor() if is_sharded(summed) else summed)
         return total * self.strength / 2
@@ -175,8 +175,8 @@ def mean_squares(weights: Mapping[str, Tensor], losses: Iterable[Tensor]) -> dic
     count = 0
     for loss in losses:
         count += 1
-        for name, slope in zip(total, torch.autograd.grad(loss, list(weights.values())), strict=True):
-            total[name] += slope.square()
+        for name, gradient in zip(total, torch.autograd.grad(loss, list(weights.values())), strict=True):
+            total[name] += gradient.square()
     return {name: squares / count for name, squares in total.items()}
 
 
@@ -304,10 +304,10 @@ class ElasticSGD(ByParameter):
 
         The gradients of such a step must be the means of squared gradients per sample.
         """
-        of = self.defaults
-        if not of["per_sample"]:
+        options = self.defaults
+        if not options["per_sample"]:
             return None
-        return lambda step: estimated_steps(step, of["task_ends"], of["fisher_steps"]) > 0
+        return lambda step: estimated_steps(step, options["task_ends"], options["fisher_steps"]) > 0
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
         """Take an SGD step on one parameter with the penalty's pull, and estimate its importance as a task ends.

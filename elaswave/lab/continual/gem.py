@@ -80,12 +80,12 @@ class EpisodicMemory:
             hidden.append(output.relu_())
             output = functional.linear(hidden[-1], weight.T, bias)
         # A backward pass by hand, which keeps the tasks apart; it starts with the cross entropy's gradient.
-        slope = (output.softmax(-1) - functional.one_hot(classes, output.shape[-1])) / samples
+        grad_output = (output.softmax(-1) - functional.one_hot(classes, output.shape[-1])) / samples
         backwards = []
         for weight, layer_input in zip(reversed(weights[1:]), reversed(hidden), strict=True):
-            backwards += [slope.sum(1), layer_input.mT @ slope]
-            slope = (slope @ weight.T).mul_(layer_input.sign())
-        backwards += [slope.sum(1), self._by_feature.times(slope.flatten(0, 1))]
+            backwards += [grad_output.sum(1), layer_input.mT @ grad_output]
+            grad_output = (grad_output @ weight.T).mul_(layer_input.sign())
+        backwards += [grad_output.sum(1), self._by_feature.times(grad_output.flatten(0, 1))]
         return [gradient.view(tasks, -1) for gradient in reversed(backwards)]
 
 

@@ -259,7 +259,7 @@ class Restyling:
         self._to_pixels = to_pixels
         self._objective = objective or Objective()
         self._texts = wording.changes  # row 0 is the wanted change of the text, the others are its variations
-        self._springs = EWC(2 * self._objective.elastic)  # `EWC` halves its penalty, and the paper doesn't
+        self._ewc = EWC(2 * self._objective.elastic)  # `EWC` halves its penalty, and the paper doesn't
         if not self._objective.elastic:
             return
         latents = list(fisher_latents)
@@ -268,7 +268,7 @@ class Restyling:
             why = "needs fisher_latents, and a source whose adapted weights aren't frozen; 0 does without springs"
             raise ConfigError("Objective.elastic", self._objective.elastic, why)
         fits = ((self._embed(source(latent)) @ wording.before).sum() for latent in latents)
-        self._springs.consolidate(mean_squares(weights, fits), weights)
+        self._ewc.consolidate(mean_squares(weights, fits), weights)
 
     def _embed(self, images: Tensor) -> Tensor:
         return embed_images(self._encoder, self._to_pixels(images))
@@ -276,7 +276,7 @@ class Restyling:
     def loss(self, adapted: nn.Module, latents: Tensor) -> Tensor:
         """Return the scalar loss for a batch of at least two latents. `adapted` is a `trainable_copy` of the source."""
         loss = self.loss_of(adapted(latents), latents)
-        return loss + self._springs.penalty(dict(adapted.named_parameters())) if self._objective.elastic else loss
+        return loss + self._ewc.penalty(dict(adapted.named_parameters())) if self._objective.elastic else loss
 
     def loss_of(self, images: Tensor, latents: Tensor) -> Tensor:
         """Return the scalar loss without the elastic penalty, for images that were already generated from `latents`."""

@@ -108,7 +108,7 @@ class ElasticAdapters(Penalty):
                 for letter, factor in zip("AB", adapter.factors(), strict=True):
                     self.anchors[f"{path}.{letter}"] = placed_like(local(factor).to(added.dtype, copy=True), factor)
 
-    def _stretch(self, path: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    def _penalty_terms(self, path: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return what the penalty needs of the adapter in the layer at `path`, all unsharded.
 
         That is its factors A and B, the merged weight's change since the last measurement, and the importances. Raises
@@ -135,7 +135,7 @@ class ElasticAdapters(Penalty):
         """
         for path, adapter in self._adapters.items() if self.anchors else ():
             with torch.autocast(adapter.factors()[0].device.type, enabled=False):
-                down, up, change, importance = self._stretch(path)
+                down, up, change, importance = self._penalty_terms(path)
                 force = change.mul_(importance)
                 gradients = (up.T @ force, force @ down.T)
             factor = 2 * self.strength * adapter.layer.scaling[adapter.name]
@@ -147,7 +147,7 @@ class ElasticAdapters(Penalty):
         """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
         for path in self._adapters if self.anchors else ():
-            _, _, change, importance = self._stretch(path)
+            _, _, change, importance = self._penalty_terms(path)
             total += float((importance * change.square()).sum())
         return self.strength * total
 

@@ -96,7 +96,7 @@ def _on_host(like: torch.Tensor) -> torch.Tensor:
     return torch.frombuffer(memory, dtype=like.dtype).view(like.shape)
 
 
-def _made_up(tensor: torch.Tensor) -> float:
+def _placeholder_value(tensor: torch.Tensor) -> float:
     """Return the value that stands in for any element read from the simulated device, which holds no data."""
     return MADE_UP if tensor.is_floating_point() else 0
 
@@ -177,7 +177,7 @@ class KernelRecorder(TorchDispatchMode):
         """Record a device operation as a wait, a collective, a kernel or a mere call, and return a dummy result."""
         if name in ("_local_scalar_dense", "equal"):
             self._trace.wait(name)
-            return name == "equal" or _made_up(args[0])  # all tensors count as equal
+            return name == "equal" or _placeholder_value(args[0])  # all tensors count as equal
         if func.namespace == "c10d":
             self._exchange(name.strip("_"), args)
             return func(*args, **options)
@@ -245,7 +245,7 @@ class KernelRecorder(TorchDispatchMode):
             on_host = source if target.is_meta else target
             kind = Kind.TO_DEVICE if target.is_meta else Kind.TO_HOST
             if not target.is_meta and target.nbytes <= LARGE_BYTES:
-                target.fill_(_made_up(target))
+                target.fill_(_placeholder_value(target))
             is_pinned = on_host.untyped_storage() in self._pinned
             is_staged = not is_pinned and (kind is Kind.TO_HOST or on_host.nbytes > LARGE_BYTES)
             trace.launch(kind, kind, 0 if is_staged else on_host.nbytes)

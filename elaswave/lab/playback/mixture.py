@@ -39,11 +39,11 @@ class Mixture(nn.Module):
         counts = torch.zeros_like(scores, dtype=torch.bool).scatter_(1, chosen, value=True).sum(0)
         order = chosen.flatten().argsort(stable=True)
         sources = order // self._num_chosen
-        answers = self._ask(tokens[sources], counts)
+        answers = self._run_experts(tokens[sources], counts)
         weighted = (answers.float() * shares.flatten()[order, None]).to(x.dtype)
         return torch.zeros_like(tokens).index_add_(0, sources, weighted).view_as(x)
 
-    def _ask(self, tokens: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
+    def _run_experts(self, tokens: torch.Tensor, counts: torch.Tensor) -> torch.Tensor:
         """Send tokens to the workers that hold their experts, and return the experts' outputs in the same order."""
         axis = self._axis
         if axis.size == 1:

@@ -25,7 +25,7 @@ def _gathered(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
     return torch.cat(whole.chunk(group.size()), POSITIONS)
 
 
-def _scattered(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
+def _reduce_scatter_positions(group: dist.ProcessGroup, x: torch.Tensor) -> torch.Tensor:
     by_position = x.movedim(POSITIONS, 0).contiguous()
     own = x.new_empty(len(by_position) // group.size(), *by_position.shape[1:])
     dist.reduce_scatter_single(own, by_position, group=group)
@@ -69,11 +69,11 @@ class Axis:
 
     def gather(self, x: torch.Tensor) -> torch.Tensor:
         """Gather all sequence positions, of which each worker has a part."""
-        return self._exchange(x, _gathered, _scattered)
+        return self._exchange(x, _gathered, _reduce_scatter_positions)
 
     def scatter(self, x: torch.Tensor) -> torch.Tensor:
         """Reduce-scatter a tensor: return this worker's sequence positions of the sum over all workers."""
-        return self._exchange(x, _scattered, _gathered)
+        return self._exchange(x, _reduce_scatter_positions, _gathered)
 
     def swap(self, x: torch.Tensor) -> torch.Tensor:
         """Exchange equal parts of a tensor in an all-to-all."""

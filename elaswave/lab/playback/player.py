@@ -140,7 +140,7 @@ class _Device:
         self._setup = setup
         self._speeds = speeds
         self._resources = [_resource_of(operation, setup) for operation in operations]
-        self._taken_of_links = 0.0  # the share of NVLink's bandwidth that the newest exchange between hosts takes
+        self._nvlink_share_in_use = 0.0  # the share of NVLink's bandwidth that the newest exchange between hosts takes
         self._queues = defaultdict[int, deque[tuple[int, float]]](deque)  # by stream: index, and when it was issued
         self._stream_free_s = defaultdict[int, float](float)
         self._resource_free_s = defaultdict[str, float](float)
@@ -177,10 +177,10 @@ class _Device:
         if resource == PROCESSORS:
             self._slow_down(index, 1 + self._speeds.contention, max(free_s[LINKS], free_s[NETWORK]) - start_s)
         elif resource == LINKS:
-            self._slow_down(index, 1 / (1 - self._taken_of_links), free_s[NETWORK] - start_s)
+            self._slow_down(index, 1 / (1 - self._nvlink_share_in_use), free_s[NETWORK] - start_s)
         elif resource == NETWORK:
             on_links_s, _ = _transfers_s(self._operations[index], self._setup, self._speeds)
-            self._taken_of_links = min(FAIR_SHARE, on_links_s and on_links_s / self.durations[index])
+            self._nvlink_share_in_use = min(FAIR_SHARE, on_links_s and on_links_s / self.durations[index])
         end_s = start_s + self.durations[index]
         self.ends[index] = end_s
         self._stream_free_s[stream] = end_s

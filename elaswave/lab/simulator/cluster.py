@@ -135,7 +135,7 @@ class ControlPlane:
         """Start with all the cluster's nodes live and a worker on every rank, and form the first view."""
         self._cluster = cluster
         size = cluster.per_node
-        self._born = [0] * cluster.ranks  # by rank: how often its worker has been replaced
+        self._replacements = [0] * cluster.ranks  # by rank: how often its worker has been replaced
         nodes = [range(first, min(first + size, cluster.ranks)) for first in range(0, cluster.ranks, size)]
         self._nodes = {
             f"node {number}": NodeState(
@@ -164,7 +164,7 @@ class ControlPlane:
     def join(self, ranks: Iterable[int], now_s: float) -> View:
         """Add a new worker for each of these ranks, and return the next view."""
         for rank in ranks:
-            self._born[rank] += 1
+            self._replacements[rank] += 1
             name = f"node {self._cluster.node_of(rank)}"
             node = self._nodes[name]
             report = self._nodes[name].report
@@ -191,7 +191,7 @@ class ControlPlane:
 
     def _name(self, rank: int) -> str:
         """Return the id of a rank's present worker, which changes with every replacement."""
-        return f"{rank:06x}{self._born[rank]:06x}"
+        return f"{rank:06x}{self._replacements[rank]:06x}"
 
     def _record(self, rank: int) -> WorkerRecord:
         """Return a node's record of a rank's present worker, with the id of the worker that it replaces, if any."""
@@ -200,7 +200,7 @@ class ControlPlane:
             pid=0,
             local_rank=rank % self._cluster.per_node,
             join=Join(),
-            replaces=f"{rank:06x}{self._born[rank] - 1:06x}" if self._born[rank] else "",
+            replaces=f"{rank:06x}{self._replacements[rank] - 1:06x}" if self._replacements[rank] else "",
         )
 
 

@@ -133,7 +133,7 @@ def live(
     nobody = np.zeros(cluster.ranks, bool)
     periods = Periods(job.work)
     unit_s = job.step_s / periods.of(OURS, everyone)
-    lives = {name: _Life(name, pays, job, cluster, periods, unit_s) for name, pays in costs.items()}
+    lives = {name: _Life(name, policy_costs, job, cluster, periods, unit_s) for name, policy_costs in costs.items()}
     for life in lives.values():
         life.enter(0.0, everyone, nobody)
     powered_s = 0.0
@@ -209,7 +209,7 @@ class _Life:
         self._from_s = at_s
         self._used = alive
         self._busy = busy(self._name, self._job.work, alive)
-        self._step_s = self._slowed(alive, slow) + self._costs.agreements * agreement_s(int(alive.sum()))
+        self._step_s = self._step_time_s(alive, slow) + self._costs.agreements * agreement_s(int(alive.sum()))
 
     def pass_through(self, moment: Moment) -> None:
         """Work until a change of the workers, then account for the pause and the lost work that it causes."""
@@ -247,8 +247,8 @@ class _Life:
         account.losses += 1
         stages = job.work.stages
         has_every_stage = all(moment.alive[stage::stages].any() for stage in range(stages))  # what rivals need
-        back = self._costs.to_checkpoint or (moment.state_lost if self._name == OURS else not has_every_stage)
-        if back:
+        falls_back = self._costs.to_checkpoint or (moment.state_lost if self._name == OURS else not has_every_stage)
+        if falls_back:
             account.fallbacks += 1
             lost_s = 0.0 if moment.has_notice else min(self._since_saved_s, account.done_s)
             self._since_saved_s = 0.0
@@ -260,7 +260,7 @@ class _Life:
             self._since_saved_s = max(0.0, self._since_saved_s - lost_s)
         account.done_s -= lost_s
         account.again_s += lost_s
-        change_s = COSTS["restart"].change_s if back else self._costs.change_s
+        change_s = COSTS["restart"].change_s if falls_back else self._costs.change_s
         self._stop(moment.noticed_s + change_s if moment.alive.any() else 0.0, moment.alive, moment.slow)
 
     def _stop(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
@@ -268,7 +268,7 @@ class _Life:
         self.account.stopped_s += pause_s
         self.enter(self._from_s + pause_s, alive, slow)
 
-    def _slowed(self, alive: np.ndarray, slow: np.ndarray) -> float:
+    def _step_time_s(self, alive: np.ndarray, slow: np.ndarray) -> float:
         """Return the seconds of a step. A slow worker delays everyone, unless the policy leaves it out."""
         if alive.sum() < self._job.min_workers:
             return math.inf

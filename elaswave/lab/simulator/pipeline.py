@@ -60,12 +60,12 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}
     now = list(begins)
-    at = [0] * len(begins)
+    next_op = [0] * len(begins)
     awake = list(range(len(begins)))
     while awake:
         member = awake.pop()
-        while at[member] < len(ops[member]):
-            op = ops[member][at[member]]
+        while next_op[member] < len(ops[member]):
+            op = ops[member][next_op[member]]
             # "F" is a forward pass, and "W" a weight gradient, which needs no message; a leg is one stage's part.
             before = op.leg - 1 if op.kind == "F" else op.leg + 1
             if op.kind != "W" and 0 <= before < legs[op.micro_batch]:
@@ -79,8 +79,8 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
             done[gives] = now[member]
             if gives in waiting:
                 awake.append(waiting.pop(gives))
-            at[member] += 1
-    assert all(position == len(own_ops) for position, own_ops in zip(at, ops, strict=True)), "all members wait"
+            next_op[member] += 1
+    assert all(position == len(own_ops) for position, own_ops in zip(next_op, ops, strict=True)), "all members wait"
     return now
 
 
