@@ -313,7 +313,7 @@ class RunObserver:
         self._follower = Follower(folder)
         self._console = Console(self._follower, sys.stdout, config.training.steps) if config.run.progress else None
         self._recorder = Recorder((JsonlSink(folder, node_id="nemesis"),), {"pid": os.getpid()})
-        self._nemesis = None if faults is None else Nemesis(load(faults), folder, self._recorder)
+        self._fault_injector = None if faults is None else Nemesis(load(faults), folder, self._recorder)
         self._run = RunState()  # sees only the events about injected faults, also those of `elaswave inject`
         self._unseen_events: deque[RawEvent] = deque()
         self._missed_faults: list[str] = []  # faults that were never injected
@@ -336,8 +336,8 @@ class RunObserver:
         for event in events:
             if event["kind"] in (Kind.FAULT, Kind.WRONG):
                 self._run.observe(event)
-        if self._nemesis is not None:
-            self._nemesis.observe(events)
+        if self._fault_injector is not None:
+            self._fault_injector.observe(events)
         return events
 
     def find_unmet_faults(self) -> bool:
@@ -345,7 +345,7 @@ class RunObserver:
 
         Call it at the end of a job: with such a fault, the run has proved nothing.
         """
-        self._missed_faults = [] if self._nemesis is None else self._nemesis.missed_faults()
+        self._missed_faults = [] if self._fault_injector is None else self._fault_injector.missed_faults()
         self._unmet_faults = [*self._missed_faults, *self._run.unmet_faults]
         return bool(self._unmet_faults)
 
@@ -357,8 +357,8 @@ class RunObserver:
         """
         if status is not None:
             self._recorder.emit(Ended, status=status, missed_faults=self._missed_faults or None, trace=trace)
-        if self._nemesis is not None:
-            self._nemesis.close()
+        if self._fault_injector is not None:
+            self._fault_injector.close()
         self._recorder.close()
         with suppress(OSError):
             if self._console is not None:

@@ -418,8 +418,8 @@ def _conclude(args: argparse.Namespace, words: Sequence[str], machine: Machine, 
         name = Path(args.script or "gpus").stem
         folder = run_folder.create(Path(args.runs, "doctor"), name, option="--runs").resolve()
     if folder is not None and _num_gpus(machine):
-        of_nccl, entries["gpus"] = _check_gpus(machine, folder, args, can_run=can_run)
-        findings = [*findings, *of_nccl]
+        nccl_findings, entries["gpus"] = _check_gpus(machine, folder, args, can_run=can_run)
+        findings = [*findings, *nccl_findings]
     entries["findings"] = [*map(asdict, findings)]
     failures = sum(finding.level is Level.FAILURE for finding in findings)
     warnings = sum(finding.level is Level.WARNING for finding in findings)

@@ -35,8 +35,10 @@ def run_drill(folder: Path, workers: int, timeout_s: float) -> Drill:
     trial = Trial(words=DRILL, workers=workers, folder=folder, timeout_s=min(timeout_s, DRILL_TIMEOUT_S))
     settings = f"--elasticity.collectives=nccl --elasticity.min_workers={workers}"
     # NCCL must work in two views of the job: before the kill, and with the replacement.
-    run = trial.until("nccl", settings, lambda history: bool(_mishap(history)) or _proved_views(history, workers) > 1)
-    problem = _mishap(run.history) or (run.problem and describe_failure(run.problem, run.output))
+    run = trial.until(
+        "nccl", settings, lambda history: bool(_unexpected_failure(history)) or _proved_views(history, workers) > 1
+    )
+    problem = _unexpected_failure(run.history) or (run.problem and describe_failure(run.problem, run.output))
     return Drill(run, _proved_views(run.history, workers) > 0, problem)
 
 
@@ -46,7 +48,7 @@ def _proved_views(history: History, workers: int) -> int:
     return sum(count >= PROVED_STEPS * workers for count in commits.values())
 
 
-def _mishap(history: History) -> str:
+def _unexpected_failure(history: History) -> str:
     """Return NCCL's first failure, or that more workers have died than the one that should; else empty."""
     errors = (note.text.partition(f". {FALLS_BACK}")[0] for note in history.notes if FALLS_BACK in note.text)
     num_dead = len({death.worker_id for death in history.deaths})

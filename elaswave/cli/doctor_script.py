@@ -198,10 +198,10 @@ def lines_to_report(run: TrialRun) -> list[str]:
     """
     lines = run.output.splitlines()
     start = next((number for number, line in enumerate(lines) if ERROR_START.search(line)), len(lines))
-    of_errors = {*range(start, start + ERROR_LINES)}
+    error_line_numbers = {*range(start, start + ERROR_LINES)}
     if run.problem:
-        of_errors.update(range(len(lines) - ERROR_LINES, len(lines)))
-    return [line for number, line in enumerate(lines) if "elaswave: " in line or number in of_errors]
+        error_line_numbers.update(range(len(lines) - ERROR_LINES, len(lines)))
+    return [line for number, line in enumerate(lines) if "elaswave: " in line or number in error_line_numbers]
 
 
 def without_secrets(text: str, words: Sequence[str], environment: Mapping[str, str]) -> str:

@@ -156,12 +156,12 @@ def _torch_facts() -> dict[str, Any]:
     if not (accelerators := tuple(device.kinds_and_sizes())):
         return {**facts, "gpu_problem": device.why_gpu_is_not_found()}
     chosen = device.choose(device.AUTO, 0)
-    plain = in_torch.why_not(chosen) if chosen.type in in_torch.KINDS else ""
+    why_no_triton = in_torch.why_not(chosen) if chosen.type in in_torch.KINDS else ""
     return {
         **facts,
         "accelerators": accelerators,
         "loads": tuple(device.free_memory_and_utilization()),
-        "kernels_problem": plain,
+        "kernels_problem": why_no_triton,
     }
 
 
