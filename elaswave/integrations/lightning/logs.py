@@ -6,7 +6,7 @@ import math
 import os
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,6 +20,8 @@ from elaswave.integrations.interface.reductions import reduction_of
 from elaswave.integrations.interface.world import Place
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
 from elaswave.integrations.trainer.attributes import replaced
+from elaswave.launch.worker import arrival
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.loop import trackers
 from elaswave.script.loop.step import Step
 
@@ -70,6 +72,53 @@ def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
             Path(logger.log_dir, CSV_FILE).unlink(missing_ok=True)
             logger.experiment.metrics[:0] = rows
             logger.experiment.save()  # it has removed the file, and may never log again
+
+
+class TrainerLogs:
+    """Lets whichever worker is the main one write the logs of a strategy's Trainer."""
+
+    def __init__(self, strategy: Any) -> None:
+        self._strategy = strategy
+        self.rows: Any = None  # `DirectRows`, once a Trainer runs
+
+    def installed(self) -> AbstractContextManager[None]:
+        """Take over the Trainer's logging, and return the context in which direct calls of its loggers are kept."""
+        trainer = self._strategy.trainer
+        trainer._logger_connector.log_metrics = self._log_metrics
+        self.rows = self.rows or DirectRows(trainer, self._is_step_unlogged)
+        return self.rows.installed()
+
+    def choose_folders(self) -> None:
+        """Give the loggers the same folders on all workers."""
+        loggers = self._strategy.trainer.loggers
+        for logger in loggers:  # a new worker would otherwise log to a folder with the next version
+            if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
+                logger._version = Path(folder).name
+        if role.is_main() or arrival.is_late():  # hooks of any rank may write to these folders
+            share_log_folders(loggers, is_main=role.is_main())
+
+    def take_over(self) -> None:
+        """Continue the logs on this worker, which succeeds the failed main worker."""
+        update_role()
+        loggers = self._strategy.trainer.loggers
+        share_log_folders(loggers, is_main=False)
+        take_over_logs(loggers, self._strategy.runtime.trackers.run_ids)
+        self.rows.log_kept()
+
+    def _is_step_unlogged(self) -> bool:
+        slots = self._strategy.slots
+        return slots is not None and slots.step is not None and not self._strategy.runtime.step_is_logged
+
+    def _log_metrics(self, *args: Any, **more: Any) -> None:
+        """Give numbers to the loggers in place of Lightning's call; if the main worker fails, the next one logs."""
+        trainer = self._strategy.trainer
+        connector = trainer._logger_connector
+        if trainer.loggers:
+            role.claim_main_task(do_all_wait=False)
+            update_role()
+        with self.rows.awaited():
+            type(connector).log_metrics(connector, *args, **more)
+        role.end_main_tasks()
 
 
 class Row(NamedTuple):

@@ -1,12 +1,10 @@
-"""Elastic training for Lightning's Trainer, through its strategy.
+"""The elastic strategy of Lightning's Trainer, which answers the calls that Lightning makes to a strategy.
 
-The Trainer runs its own loop, with the job as its loader and its sum of gradients; see `slots`.
+The Trainer runs its own loop, with the job as its loader and its sum of gradients; see `fit` and `slots`.
 What follows a step (clipping, schedulers, callbacks, validation) runs on every worker with the same numbers.
 """
 
 import copy
-import math
-import os
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext
@@ -18,8 +16,6 @@ import torch
 from torch.utils.data import DataLoader
 
 from elaswave.base.patches import Patch
-from elaswave.config import ENDLESS
-from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.callers import is_script_calling
 from elaswave.integrations.interface.evaluation.shared_outputs import PLAIN, SharedOutputs, callable_modules
@@ -27,28 +23,16 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.own_loaders import LoaderHook
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.lightning.data import Epoch, evaluating_for_all
-from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
-from elaswave.integrations.lightning.logs import (
-    DirectRows,
-    StepLog,
-    logged_names,
-    run_ids_of,
-    share_log_folders,
-    take_over_logs,
-    update_role,
-)
-from elaswave.integrations.lightning.monitors import steering_metrics
+from elaswave.integrations.lightning.data import evaluating_for_all
+from elaswave.integrations.lightning.fit import Fit
+from elaswave.integrations.lightning.logs import TrainerLogs, take_over_logs, update_role
 from elaswave.integrations.lightning.package import TrainerFn, TrainerStatus, data_connector, has_len, of_trainer
-from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.ranks import ValidationByRanks
-from elaswave.integrations.lightning.refusals import refuse_inelastic_options, refuse_synchronized_statistics
-from elaswave.integrations.lightning.slots import Slots, transferred
-from elaswave.integrations.lightning.step_ends import keeping_steps_whole
+from elaswave.integrations.lightning.refusals import refuse_inelastic_options
+from elaswave.integrations.lightning.slots import transferred
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.validation import divided
 from elaswave.integrations.lightning.world import (
-    SEED_VARIABLE,
     DividedPrediction,
     InWorld,
     device_of,
@@ -56,10 +40,8 @@ from elaswave.integrations.lightning.world import (
     run_reduction,
     seed_of_lightning,
 )
-from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.integrations.trainer.attributes import replaced
 from elaswave.job import Job
-from elaswave.launch.worker import arrival
-from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.legacy import step_size
 
 LIGHTNING_LOOPS = Patch(
@@ -88,17 +70,6 @@ OWN_DECISION = (
 )
 
 
-def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
-    """Return the length of the training as a keyword argument of `Job.steps`.
-
-    It is in epochs where possible, as the epochs before a resume may have had more steps.
-    """
-    max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
-    if (trainer.max_epochs or -1) < 0 or max_steps <= trainer.max_epochs * epoch.steps:
-        return {"steps": max_steps}
-    return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
-
-
 class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     """A strategy that makes Lightning's Trainer elastic.
 
@@ -122,10 +93,9 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.__limits = ExitStack()
         self.__error: BaseException | None = None
         self.__sigterm_handler: Any = None
-        self.__loader: Any = None  # the `StepLoader` of the job's present loop
-        self.__progress: Any = None
+        self.__fit = Fit(self, self.__limits)
+        self.__logs = TrainerLogs(self)
         self.__outputs: SharedOutputs | None = None
-        self.__rows: Any = None  # `DirectRows`, once a Trainer runs
         self.__evaluation = ExitStack()
         self.by_ranks = ValidationByRanks(is_sharded=self.is_sharded)
         self.__prediction: DividedPrediction | None = None
@@ -147,16 +117,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     @property
     def is_training(self) -> bool:
         return self.__is_fitting and self.trainer.training
-
-    def __is_step_unlogged(self) -> bool:
-        return self.slots is not None and self.slots.step is not None and not self.runtime.step_is_logged
-
-    def __take_over(self) -> None:
-        """Continue the logs on this worker, which succeeds the failed main worker."""
-        update_role()
-        share_log_folders(self.trainer.loggers, is_main=False)
-        take_over_logs(self.trainer.loggers, self.runtime.trackers.run_ids)
-        self.__rows.log_kept()
 
     @property
     def is_global_zero(self) -> bool:
@@ -195,9 +155,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
-        self.trainer._logger_connector.log_metrics = self.__log_metrics
-        self.__rows = self.__rows or DirectRows(self.trainer, self.__is_step_unlogged)
-        self.__limits.enter_context(self.__rows.installed())
+        self.__limits.enter_context(self.__logs.installed())
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
@@ -209,14 +167,10 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
             self.job.__enter__()
-        role.follow_job(self.job, self.__take_over)
+        role.follow_job(self.job, self.__logs.take_over)
         self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
         self.workers = launched.initial_workers()
-        for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
-            if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
-                logger._version = Path(folder).name
-        if role.is_main() or arrival.is_late():  # hooks of any rank may write to these folders
-            share_log_folders(self.trainer.loggers, is_main=role.is_main())
+        self.__logs.choose_folders()
 
     def __divide_prediction(self) -> None:
         """Divide the data of `predict` among the workers, for an unedited script outside of a training.
@@ -268,16 +222,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
                 with replaced(data_connector, _InfiniteBarrier=nullcontext):
                     type(connector).prepare_data(connector)
 
-    def __log_metrics(self, *args: Any, **more: Any) -> None:
-        """Give numbers to the loggers in place of Lightning's call; if the main worker fails, the next one logs."""
-        connector = self.trainer._logger_connector
-        if self.trainer.loggers:
-            role.claim_main_task(do_all_wait=False)
-            update_role()
-        with self.__rows.awaited():
-            type(connector).log_metrics(connector, *args, **more)
-        role.end_main_tasks()
-
     def setup(self, trainer: Any) -> None:
         """Adopt a checkpoint's world size, step size and tracker runs, and then set up the Trainer.
 
@@ -289,40 +233,19 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             self.workers = saved["workers"]
             if self.__is_fitting:
                 launched.show_size(self.workers)
-                self.__keep_step_size(saved, checkpoint)
+                self.__fit.keep_step_size(saved, checkpoint)
             if runs := saved.get("trackers"):
                 self.runtime.trackers.resume(runs, logs=role.is_main())
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         if self.__is_fitting:
-            self.__choose_loading(next((state.get("position") or {} for state in states if "workers" in state), None))
+            position = next((state.get("position") or {} for state in states if "workers" in state), None)
+            self.__fit.choose_loading(position, has_ranks=self.__evaluates_by_ranks)
         if self.__evaluates_by_ranks:
             self.__limits.enter_context(self.by_ranks.installed(trainer))
         elif not launched.unedited_script:
             self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`
         of_trainer.Strategy.setup(self, trainer)  # DDP's own would broadcast the weights
-
-    def __choose_loading(self, position: Any) -> None:
-        """Let an unedited script's training data see its rank, unless the run at `position` has begun otherwise."""
-        is_by_rank = self.__evaluates_by_ranks and self.runtime.may_load_by_rank(position, [self.lightning_module])
-        self.loader_hook = hook = hook_of(self.trainer) if is_by_rank else None
-        if hook is not None:
-            source = self.trainer.fit_loop._data_source
-            self.__limits.enter_context(replaced(source, dataloader=partial(hook.call_of_framework, source.dataloader)))
-
-    def __keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
-        """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
-
-        `saved` is what `StepLoader.state_dict` has stored in the `checkpoint`.
-        """
-        position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
-        ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
-        position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
-        accumulation = saved.get("accumulate", self.trainer.accumulate_grad_batches)
-        kept = saved.get(step_size.KEY)
-        self.step_size.resume(position, kept, workers=self.workers, accumulation=accumulation, workers_now=self.workers)
-        if self.step_size.accumulation != self.trainer.accumulate_grad_batches:
-            self.__limits.enter_context(replaced(self.trainer, accumulate_grad_batches=self.step_size.accumulation))
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Serve a barrier, and at the one named "run-stage" of `fit`, enter the job together with the others.
@@ -339,7 +262,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)
-            self.__enter_job()
+            self.__fit.enter_job(self.__logs.rows)
             if self.is_sharded and not self.runtime.has_begun_with_all:
                 self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
 
@@ -350,136 +273,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             return True
         return self.by_ranks.present is None and self.job is not None and self.runtime.is_between_batches
 
-    def __enter_job(self) -> None:
-        """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
-
-        A new worker then has the state of the others, and continues where they are.
-        """
-        trainer = self.trainer
-        fit = self.trainer.fit_loop
-        job = self.job
-        refuse_synchronized_statistics(trainer, self.lightning_module)
-        saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
-        fit.setup_data()
-        if fit._combined_loader is None:
-            return
-        loader = self.__training_loader()
-        for callback in trainer.checkpoint_callbacks:
-            if folder := getattr(callback, "dirpath", None):
-                self.runtime.own_folder(folder, getattr(callback, "filename", None) or "")
-        job.keep(self.lightning_module)
-        is_sharded = self.runtime.choose_engine(self.lightning_module)
-        if self.reloads and (is_sharded or loader.epoch.is_stream):
-            reason = "is elastic only for an unsharded model and data with a length"
-            remedy = "change one loader's data set instead"
-            raise NotElastic(
-                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, reason, remedy
-            )
-        progress = self.__progress = Progress(trainer, is_sharded=is_sharded)
-        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        scaler = getattr(self.precision_plugin, "scaler", None)
-        job.keep(*self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        self.runtime.vouch_for(progress)
-        step_log = StepLog(self.lightning_module, self.workers, self.runtime.note_metric_object)
-        self.runtime.follow_monitors(steering_metrics(trainer))
-        self.lightning_module.log = in_place_of(self.lightning_module, "log", step_log.log)
-        self.slots = Slots(trainer, self.runtime, self.workers, step_log, self.__rows)
-        self.__limits.enter_context(self.slots.installed())
-        self.__limits.enter_context(keeping_steps_whole(trainer))
-        self.runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
-        after = 0 if saved else trainer.global_step
-        if not self.reloads:
-            epoch = self.__resume(saved[0], loader.loader) if saved else None
-            self.__begin_loop(loader, **_length_of_fit(trainer, loader.epoch), after=after, epoch=epoch)
-            return
-        # Lightning reloads before a new epoch, whose loop therefore begins only then.
-        is_between_epochs = bool(after) or (bool(saved) and fit.epoch_loop.batch_progress.is_last_batch)
-        if saved:
-            self.__resume(saved[0], loader.loader, ends_loop=is_between_epochs)
-        length = {"steps": 0} if is_between_epochs else {"epochs": 1}
-        self.__begin_loop(loader, **length, after=after, epoch=fit.epoch_progress.current.processed)
-
-    @property
-    def reloads(self) -> bool:
-        """Whether epochs may have other loaders; each is a loop of the job then."""
-        return bool(self.trainer.reload_dataloaders_every_n_epochs)
-
-    def __training_loader(self) -> StepLoader:
-        loaders = self.trainer.fit_loop._combined_loader.flattened
-        if len(loaders) != 1:
-            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
-        return loaders[0]
-
-    def __begin_loop(self, loader: StepLoader, **extent: Any) -> None:
-        """Begin a loop of the job over the loader's data, and wait for its first step together with the other workers.
-
-        `extent` has the arguments of `Job.steps` that say where the loop begins and how long it is.
-        """
-        trainer = self.trainer
-        progress = self.__progress
-        batches_per_step = self.trainer.accumulate_grad_batches * self.workers
-        steps = self.job.steps(
-            loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
-        )
-        self.runtime.follow_framework(
-            loader.epoch.loop_kind(loads_by_rank=self.loader_hook is not None),
-            loader.epoch.corrections(self.step_size.changes),
-            after_handover=partial(self.__after_handover, progress),
-            held=(self.lightning_module, *trainer.callbacks),
-            structure=partial(logged_names, trainer),
-            steps_by_closure=True,
-            runs_ahead=True,
-            ranks_in_round=self.workers,
-        )
-        self.__loader = loader
-        loader.begin(steps, progress)
-        update_role()
-
     def end_epoch(self) -> None:
-        """Check that the workers' callbacks hold the same weights, and begin a new loop if loaders are reloaded.
-
-        This is called when the Trainer asks for the first batch of the next epoch.
-        """
-        self.__loader.compare_weights()
-        if self.reloads:
-            self.__loader.finish_loop()
-            loader = self.__training_loader()
-            self.__begin_loop(loader, epochs=1, epoch=self.trainer.fit_loop.epoch_progress.current.processed)
-
-    def __after_handover(self, progress: Progress) -> None:
-        """Restore the Trainer's counters and start logging, once this worker has a failed main worker's state."""
-        progress.resume()
-        update_role()
-
-    def __resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
-        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `Runtime.resume`.
-
-        `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
-        """
-        accumulate = self.trainer.accumulate_grad_batches
-        if (before := saved.get("accumulate", accumulate)) != accumulate:
-            reason = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
-            remedy = "resume with that number, or load only the weights"
-            raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, remedy)
-        self.by_ranks.monitors.load(saved)
-        position_of_older_checkpoint = {
-            "loop": 0,
-            "before": 0,
-            "step": self.trainer.global_step,
-            "seed": int(os.environ.get(SEED_VARIABLE, "0")),
-        }
-        position = saved.get("position") or position_of_older_checkpoint
-        if ends_loop:
-            position = position | {"before": position["step"], "place": None}
-        exponents = saved["exponents"]
-        if COUNTS_BATCHES_KEY not in saved:
-            convert_steps_to_batches(self.trainer)
-            exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]  # its losses weren't divided
-        return self.runtime.resume(loader, position, exponents)
+        self.__fit.end_epoch()
 
     def on_train_end(self) -> None:
-        launched.check_joined(self.job, "lightning", "Trainer")
-        self.__loader.end()
+        self.__fit.end()
 
     def on_exception(self, exception: BaseException) -> None:
         self.__error = exception

@@ -1,0 +1,220 @@
+"""Begins, resumes and ends the job's loops for a `fit` of Lightning's Trainer."""
+
+import math
+import os
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
+
+from elaswave.config import ENDLESS
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.lightning.data import Epoch
+from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
+from elaswave.integrations.lightning.logs import DirectRows, StepLog, logged_names, run_ids_of, update_role
+from elaswave.integrations.lightning.monitors import steering_metrics
+from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
+from elaswave.integrations.lightning.refusals import refuse_synchronized_statistics
+from elaswave.integrations.lightning.slots import Slots
+from elaswave.integrations.lightning.step_ends import keeping_steps_whole
+from elaswave.integrations.lightning.steps import StepLoader
+from elaswave.integrations.lightning.world import SEED_VARIABLE
+from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.script.legacy import step_size
+
+if TYPE_CHECKING:
+    from elaswave.integrations.lightning.trainer import TrainerStrategy
+
+
+def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
+    """Return the length of the training as a keyword argument of `Job.steps`.
+
+    It is in epochs where possible, as the epochs before a resume may have had more steps.
+    """
+    max_steps = trainer.max_steps if trainer.max_steps >= 0 else ENDLESS
+    if (trainer.max_epochs or -1) < 0 or max_steps <= trainer.max_epochs * epoch.steps:
+        return {"steps": max_steps}
+    return {"steps": trainer.max_epochs * epoch.steps} if epoch.is_stream else {"epochs": trainer.max_epochs}
+
+
+class Fit:
+    """The job's loops over a Trainer's training data: one for a `fit`, or one for each epoch that reloads its data.
+
+    Its changes to the Trainer last until the strategy closes `until_teardown`.
+    """
+
+    def __init__(self, strategy: "TrainerStrategy", until_teardown: ExitStack) -> None:
+        self._strategy = strategy
+        self._until_teardown = until_teardown
+        self._loader: Any = None  # the `StepLoader` of the job's present loop
+        self._progress: Any = None
+
+    @property
+    def _trainer(self) -> Any:
+        return self._strategy.trainer
+
+    @property
+    def _runtime(self) -> Runtime:
+        return self._strategy.runtime
+
+    def keep_step_size(self, saved: dict[str, Any], checkpoint: dict[str, Any]) -> None:
+        """Continue with the step size of a checkpoint's run, if the script asks for another; see `StepSize.resume`.
+
+        `saved` is what `StepLoader.state_dict` has stored in the `checkpoint`.
+        """
+        position = saved.get("position") or {"step": checkpoint["global_step"], "before": 0}
+        ends_epoch = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["is_last_batch"]
+        position = position | {"step": position["step"] - position["before"], "ends_epoch": ends_epoch}
+        accumulation = saved.get("accumulate", self._trainer.accumulate_grad_batches)
+        kept = saved.get(step_size.KEY)
+        size = self._strategy.step_size
+        workers = self._strategy.workers
+        size.resume(position, kept, workers=workers, accumulation=accumulation, workers_now=workers)
+        if size.accumulation != self._trainer.accumulate_grad_batches:
+            self._until_teardown.enter_context(replaced(self._trainer, accumulate_grad_batches=size.accumulation))
+
+    def choose_loading(self, position: Any, *, has_ranks: bool) -> None:
+        """Let the data of a script that `has_ranks` see its rank, unless the run at `position` has begun otherwise."""
+        is_by_rank = has_ranks and self._runtime.may_load_by_rank(position, [self._trainer.lightning_module])
+        self._strategy.loader_hook = hook = hook_of(self._trainer) if is_by_rank else None
+        if hook is not None:
+            source = self._trainer.fit_loop._data_source
+            make_loader = partial(hook.call_of_framework, source.dataloader)
+            self._until_teardown.enter_context(replaced(source, dataloader=make_loader))
+
+    def enter_job(self, rows: DirectRows) -> None:
+        """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
+
+        A new worker then has the state of the others, and continues where they are.
+        """
+        trainer = self._trainer
+        strategy = self._strategy
+        module = trainer.lightning_module
+        fit = trainer.fit_loop
+        job = strategy.job
+        refuse_synchronized_statistics(trainer, module)
+        saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
+        fit.setup_data()
+        if fit._combined_loader is None:
+            return
+        loader = self._training_loader()
+        for callback in trainer.checkpoint_callbacks:
+            if folder := getattr(callback, "dirpath", None):
+                self._runtime.own_folder(folder, getattr(callback, "filename", None) or "")
+        job.keep(module)
+        is_sharded = self._runtime.choose_engine(module)
+        if self._reloads and (is_sharded or loader.epoch.is_stream):
+            reason = "is elastic only for an unsharded model and data with a length"
+            remedy = "change one loader's data set instead"
+            raise NotElastic(
+                "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, reason, remedy
+            )
+        progress = self._progress = Progress(trainer, is_sharded=is_sharded)
+        schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
+        scaler = getattr(strategy.precision_plugin, "scaler", None)
+        job.keep(*strategy.optimizers, *schedulers, progress, *([scaler] if scaler else []))
+        self._runtime.vouch_for(progress)
+        step_log = StepLog(module, strategy.workers, self._runtime.note_metric_object)
+        self._runtime.follow_monitors(steering_metrics(trainer))
+        module.log = in_place_of(module, "log", step_log.log)
+        strategy.slots = Slots(trainer, self._runtime, strategy.workers, step_log, rows)
+        self._until_teardown.enter_context(strategy.slots.installed())
+        self._until_teardown.enter_context(keeping_steps_whole(trainer))
+        self._runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
+        after = 0 if saved else trainer.global_step
+        if not self._reloads:
+            epoch = self._resume(saved[0], loader.loader) if saved else None
+            self._begin_loop(loader, **_length_of_fit(trainer, loader.epoch), after=after, epoch=epoch)
+            return
+        # Lightning reloads before a new epoch, whose loop therefore begins only then.
+        is_between_epochs = bool(after) or (bool(saved) and fit.epoch_loop.batch_progress.is_last_batch)
+        if saved:
+            self._resume(saved[0], loader.loader, ends_loop=is_between_epochs)
+        length = {"steps": 0} if is_between_epochs else {"epochs": 1}
+        self._begin_loop(loader, **length, after=after, epoch=fit.epoch_progress.current.processed)
+
+    @property
+    def _reloads(self) -> bool:
+        """Whether epochs may have other loaders; each is a loop of the job then."""
+        return bool(self._trainer.reload_dataloaders_every_n_epochs)
+
+    def _training_loader(self) -> StepLoader:
+        loaders = self._trainer.fit_loop._combined_loader.flattened
+        if len(loaders) != 1:
+            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
+        return loaders[0]
+
+    def _begin_loop(self, loader: StepLoader, **extent: Any) -> None:
+        """Begin a loop of the job over the loader's data, and wait for its first step together with the other workers.
+
+        `extent` has the arguments of `Job.steps` that say where the loop begins and how long it is.
+        """
+        trainer = self._trainer
+        progress = self._progress
+        batches_per_step = self._trainer.accumulate_grad_batches * self._strategy.workers
+        steps = self._strategy.job.steps(
+            loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
+        )
+        self._runtime.follow_framework(
+            loader.epoch.loop_kind(loads_by_rank=self._strategy.loader_hook is not None),
+            loader.epoch.corrections(self._strategy.step_size.changes),
+            after_handover=partial(self._after_handover, progress),
+            held=(self._trainer.lightning_module, *trainer.callbacks),
+            structure=partial(logged_names, trainer),
+            steps_by_closure=True,
+            runs_ahead=True,
+            ranks_in_round=self._strategy.workers,
+        )
+        self._loader = loader
+        loader.begin(steps, progress)
+        update_role()
+
+    def end_epoch(self) -> None:
+        """Check that the workers' callbacks hold the same weights, and begin a new loop if loaders are reloaded.
+
+        This is called when the Trainer asks for the first batch of the next epoch.
+        """
+        self._loader.compare_weights()
+        if self._reloads:
+            self._loader.finish_loop()
+            loader = self._training_loader()
+            self._begin_loop(loader, epochs=1, epoch=self._trainer.fit_loop.epoch_progress.current.processed)
+
+    def end(self) -> None:
+        """Leave the job's loop when the training is over."""
+        launched.check_joined(self._strategy.job, "lightning", "Trainer")
+        self._loader.end()
+
+    def _after_handover(self, progress: Progress) -> None:
+        """Restore the Trainer's counters and start logging, once this worker has a failed main worker's state."""
+        progress.resume()
+        update_role()
+
+    def _resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:
+        """Let the next loop continue after a checkpoint's last batch, and return its epoch; see `Runtime.resume`.
+
+        `saved` is what `StepLoader.state_dict` has stored. With `ends_loop`, the checkpoint's loop counts as finished.
+        """
+        accumulate = self._trainer.accumulate_grad_batches
+        if (before := saved.get("accumulate", accumulate)) != accumulate:
+            reason = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
+            remedy = "resume with that number, or load only the weights"
+            raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, remedy)
+        self._strategy.by_ranks.monitors.load(saved)
+        position_of_older_checkpoint = {
+            "loop": 0,
+            "before": 0,
+            "step": self._trainer.global_step,
+            "seed": int(os.environ.get(SEED_VARIABLE, "0")),
+        }
+        position = saved.get("position") or position_of_older_checkpoint
+        if ends_loop:
+            position = position | {"before": position["step"], "place": None}
+        exponents = saved["exponents"]
+        if COUNTS_BATCHES_KEY not in saved:
+            convert_steps_to_batches(self._trainer)
+            exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]  # its losses weren't divided
+        return self._runtime.resume(loader, position, exponents)
