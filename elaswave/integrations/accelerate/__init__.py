@@ -430,7 +430,7 @@ class Accelerator(accelerate.Accelerator):
                 super().save_state(str(folder), *args, **more)
             if staging is not None:
                 _link_entries(staging, folder)
-            checkpoints.write_position(folder, self.__training.state())
+            checkpoints.write_position(folder, self.__training.position.state())
             self.__runtime.confirm_owner()
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> RemovableHandle:
@@ -493,7 +493,7 @@ class Accelerator(accelerate.Accelerator):
             if self.__sharded is not None:
                 self.__sharded.load(Path(folder), models, optimizers)
             if is_resuming and Path(folder, checkpoints.POSITION_FILE).is_file():
-                self.__training.resume(checkpoints.read_position(Path(folder)))
+                self.__training.position.resume(checkpoints.read_position(Path(folder)))
 
         # The hook gets the folder that accelerate has chosen.
         with self.register_load_state_pre_hook(resume), self.__without_sharded_states():

@@ -250,7 +250,7 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         return super().optimizer_step(optimizer, **more) if self.__training.is_step_complete else None
 
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **more: Any) -> None:
-        self.write_state(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
+        self.write_state(path, {**state, POSITION_KEY: self.__training.position.state()}, *args, **more)
 
     def write_state(self, *args: Any, **more: Any) -> None:
         """Write a checkpoint that has the job's position added already. The sharded strategy overrides this."""
@@ -264,5 +264,5 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         self.__training.check_can_resume()
         checkpoint = self.read_state(*args, **more)
         if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not Runtime(self.job).has_entered:
-            self.__training.resume(position)
+            self.__training.position.resume(position)
         return checkpoint

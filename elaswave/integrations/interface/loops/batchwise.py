@@ -20,15 +20,13 @@ from elaswave.integrations.interface.loops.loader_epochs import LoaderEpochs
 from elaswave.integrations.interface.loops.loop_checks import LoopChecks, place_in_script
 from elaswave.integrations.interface.loops.rank_reading import RankReading
 from elaswave.integrations.interface.loops.script_loop import ScriptLoop
-from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.interface.loops.training_position import TrainingPosition
 from elaswave.integrations.interface.wrapped_models import offer_module
 from elaswave.job import Job, loop_of
-from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.data import bookmark
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
-from elaswave.script.legacy import corrections, step_size
+from elaswave.script.legacy import corrections
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.step import Step
@@ -89,7 +87,6 @@ class BatchwiseTraining:
         world.has_script_loop = True
         self.job = job
         self.group_size = group_size
-        self._size = step_size.StepSize(accumulate, launched.world)
         self.is_resumed = False
         self.loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
         self.unused_loaders: weakref.WeakSet[Loader] = weakref.WeakSet()
@@ -97,7 +94,7 @@ class BatchwiseTraining:
         self._checks = LoopChecks(self, backward_name)
         self._epoch_limit = epoch_limit
         self._divides_loss = divides_loss
-        self._fallback_seed = fallback_seed
+        self.position = TrainingPosition(self, self._checks, accumulate, fallback_seed)
         self.modules: list[torch.nn.Module] = []
         self.reading = RankReading(job, self.modules)
         self.held = list[Any]()
@@ -114,9 +111,7 @@ class BatchwiseTraining:
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
         self._has_entered = False
         self._has_trained = False
-        self._epochs_begun = 0
         self.present_round = 0
-        self._resumed_state: dict[str, Any] | None = None
         self.is_training = False
         self._awaits_backward = False
         self._is_weighed = False
@@ -130,16 +125,12 @@ class BatchwiseTraining:
 
     @property
     def accumulate(self) -> int:
-        return self._size.accumulation
+        return self.position.size.accumulation
 
     @property
     def data_ranks(self) -> int:
         """The number of ranks that get different batches, at the job's initial size."""
         return launched.initial_workers() // self.group_size
-
-    def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
-        """Return the training loader with the batch size of the run that is resumed; see `StepSize`."""
-        return self._size.loader_for(loader, partial(Runtime(self.job).planned_steps_of_run, self.modules))
 
     def keep(self, *objects: Any, has_wrapper: bool = False) -> None:
         """Let the job keep these objects, and give the models among them a `module` attribute.
@@ -265,24 +256,8 @@ class BatchwiseTraining:
         job = self.job
         workers = self.data_ranks
         loader = self.reading.for_job(of_script)
-        saved = self._resumed_state
-        self._resumed_state = None
         loop = loop_for_kept_models(job)
-        self._epochs_begun = self._epochs_begun or loop.status.first_index  # see `Job.resume_epoch`
-        resumes_within_epoch = saved is not None and skipped > 0
-        epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
-        start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
-        start |= _marks_of(saved)
-        if saved is not None:
-            start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
-            has_other_parts = self.splits_batches and saved.get("counted", [workers])[0] != workers
-            if resumes_within_epoch and "place" in saved and not has_other_parts:
-                if saved["counted"] != [workers, self.accumulate]:
-                    self._checks.check_skipped(saved["place"][1], skipped)
-                start |= {"place": saved["place"], "stream": saved["stream"]}
-        if saved is not None or skipped:
-            bookmark.resume(loader, start)
-        self._epochs_begun = epoch + 1
+        epoch = self.position.begin_epoch(loader, skipped)
         loop.script.visible_every = workers
         loop.script.note_held(self.held)
         self.held = []
@@ -305,7 +280,7 @@ class BatchwiseTraining:
         )
         loop.corrections = corrections.Corrections(
             changes=self._changes_for(of_script, limit),
-            world_changes=[*data_parallel.world_changes(workers), *self._size.changes],
+            world_changes=[*data_parallel.world_changes(workers), *self.position.size.changes],
             evaluates=loop.engine.computes_alone and bool(others),
             divides_more=bool(launched.unedited_script)
             and any(other.is_stream or not loop.engine.computes_alone for other in others),
@@ -556,41 +531,3 @@ class BatchwiseTraining:
         if self._step is not None:
             self._step.weigh(count)
             self._is_weighed = True
-
-    def state(self) -> dict[str, Any]:
-        """Return the position of the training as JSON for a framework's checkpoint; `resume` takes it back."""
-        job_state = Runtime(self.job).state()
-        position = job_state.pop("position") or {"step": 0}
-        return {
-            "epochs": self._epochs_begun,
-            "counted": [self.data_ranks, self.accumulate],
-            step_size.KEY: self._size.kept,
-            **self.loader_epochs.state(),
-            **job_state,
-            **position,
-        }
-
-    def resume(self, state: dict[str, Any]) -> None:
-        """Let the next training loop continue from a checkpoint's `state`, with its epoch, step size and trackers."""
-        start_seed.follow(state)
-        self._resumed_state = state
-        self._epochs_begun = state["epochs"]
-        self.loader_epochs.resume(state)
-        self.reading.resume(state if state["step"] else None)
-        self.is_resumed = True
-        workers_now = self.data_ranks
-        workers, accumulation = state.get("counted", (workers_now, self.accumulate))
-        kept = state.get(step_size.KEY)
-        self._size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
-        loop = loop_for_kept_models(self.job)
-        loop.gradients.resume(state["exponents"])
-        loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
-
-
-def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
-    """Return the marks that tell which revision of the rules a saved run has followed.
-
-    A run without steps has followed no older rules, and gets the present marks.
-    """
-    marks = corrections.marks(0)
-    return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}

@@ -208,7 +208,7 @@ class Loader:
         unused = self._training.unused_loaders
         views = [other for other in unused if other.loader is self.loader]  # see `skipping`
         unused.difference_update(views)
-        loader = self.loader if self._evaluates else self._training.with_batch_size_of_run(self.loader)
+        loader = self.loader if self._evaluates else self._training.position.with_batch_size_of_run(self.loader)
         for view in views:
             view.check_early_lengths(evaluates=self._evaluates)
             if loader is not view.loader and view.early_lengths:

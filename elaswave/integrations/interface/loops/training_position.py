@@ -1,0 +1,100 @@
+"""The position of a training of Accelerate or Fabric, which the framework's checkpoints save and resume."""
+
+import weakref
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
+
+from elaswave.engines.selection import loop_for_kept_models
+from elaswave.integrations.interface.launched import role, world
+from elaswave.integrations.interface.loops.loop_checks import LoopChecks
+from elaswave.integrations.interface.runtime import Runtime
+from elaswave.job import loop_of
+from elaswave.launch.unedited import start_seed
+from elaswave.script.data import bookmark
+from elaswave.script.legacy import corrections, step_size
+
+if TYPE_CHECKING:
+    from elaswave.integrations.interface.loops.batchwise import BatchwiseTraining
+
+
+class TrainingPosition:
+    """Counts the epochs of a `BatchwiseTraining`, and decides at which batch and step size the next one begins."""
+
+    def __init__(self, training: "BatchwiseTraining", checks: LoopChecks, accumulate: int, fallback_seed: int) -> None:
+        self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
+        self._checks = checks
+        self._fallback_seed = fallback_seed
+        self.size = step_size.StepSize(accumulate, world)
+        self._epochs_begun = 0
+        self._resumed_state: dict[str, Any] | None = None
+
+    def with_batch_size_of_run(self, loader: DataLoader) -> DataLoader:
+        """Return the training loader with the batch size of the run that is resumed; see `StepSize`."""
+        training = self._training
+        return self.size.loader_for(loader, partial(Runtime(training.job).planned_steps_of_run, training.modules))
+
+    def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
+        """Return the next loop's epoch, and let it begin behind a loaded checkpoint or a rank's `skipped` batches."""
+        training = self._training
+        job = training.job
+        workers = training.data_ranks
+        saved = self._resumed_state
+        self._resumed_state = None
+        self._epochs_begun = self._epochs_begun or loop_of(job).status.first_index  # see `Job.resume_epoch`
+        resumes_within_epoch = saved is not None and skipped > 0
+        epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
+        start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
+        start |= _marks_of(saved)
+        if saved is not None:
+            start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
+            has_other_parts = training.splits_batches and saved.get("counted", [workers])[0] != workers
+            if resumes_within_epoch and "place" in saved and not has_other_parts:
+                if saved["counted"] != [workers, training.accumulate]:
+                    self._checks.check_skipped(saved["place"][1], skipped)
+                start |= {"place": saved["place"], "stream": saved["stream"]}
+        if saved is not None or skipped:
+            bookmark.resume(loader, start)
+        self._epochs_begun = epoch + 1
+        return epoch
+
+    def state(self) -> dict[str, Any]:
+        """Return the position of the training as JSON for a framework's checkpoint; `resume` takes it back."""
+        training = self._training
+        job_state = Runtime(training.job).state()
+        position = job_state.pop("position") or {"step": 0}
+        return {
+            "epochs": self._epochs_begun,
+            "counted": [training.data_ranks, training.accumulate],
+            step_size.KEY: self.size.kept,
+            **training.loader_epochs.state(),
+            **job_state,
+            **position,
+        }
+
+    def resume(self, state: dict[str, Any]) -> None:
+        """Let the next training loop continue from a checkpoint's `state`, with its epoch, step size and trackers."""
+        training = self._training
+        start_seed.follow(state)
+        self._resumed_state = state
+        self._epochs_begun = state["epochs"]
+        training.loader_epochs.resume(state)
+        training.reading.resume(state if state["step"] else None)
+        training.is_resumed = True
+        workers_now = training.data_ranks
+        workers, accumulation = state.get("counted", (workers_now, training.accumulate))
+        kept = state.get(step_size.KEY)
+        self.size.resume(state, kept, workers=workers, accumulation=accumulation, workers_now=workers_now)
+        loop = loop_for_kept_models(training.job)
+        loop.gradients.resume(state["exponents"])
+        loop.trackers.resume(state.get("trackers", {}), logs=role.is_main())
+
+
+def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
+    """Return the marks that tell which revision of the rules a saved run has followed.
+
+    A run without steps has followed no older rules, and gets the present marks.
+    """
+    marks = corrections.marks(0)
+    return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}
