@@ -12,7 +12,7 @@ SCRIPT = str(ROOT / "tests/support/explicit_script.py")
 OF_EXPLICIT_LOOPS = {
     *("fork-server", "torchrun-agent", "torchrun-flags", "torchrun-standalone"),
     *("first-use", "late-compiler", "process-group", "generator-search"),
-    *("write-sandbox", "file-history", "sandboxed-safetensors", "standby-writers", "batch-fetcher"),
+    *("write-sandbox", "file-history", "sandboxed-safetensors", "standby-writers"),
     *("python-internals", "numpy-internals", "torch-internals"),
 }
 

@@ -16,7 +16,6 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, sampler
 from torch.utils.data._utils import fetch
 
-from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.data import streams
@@ -31,14 +30,6 @@ from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upco
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
-
-BATCH_FETCHER = Patch(
-    name="batch-fetcher",
-    reads=("torch.utils.data._utils.fetch:_MapDatasetFetcher",),
-    reason="Samples are read as by a DataLoader, also where a library has replaced that class, as axolotl for packing.",
-    tested="torch",
-    switch="Only for data sets with indices; use an `IterableDataset`.",
-)
 
 ARRAYS = torch.Tensor, np.ndarray
 OBJECT_DEPTH = 3  # with the next two, limits what is compared of a sample that is an object
@@ -73,7 +64,7 @@ class SeededBatches:
         return self._load_seeded((0, index), lambda: self._samples([index]))
 
     def _samples(self, indices: Sequence[Any]) -> list[Any]:
-        BATCH_FETCHER.check()
+        # A library may have replaced this class, as axolotl does for packing.
         fetcher = fetch._MapDatasetFetcher(self._dataset, True, lambda samples: samples, False)
         return fetcher.fetch(indices)
 
