@@ -32,7 +32,16 @@ class ConfigError(ElasWaveError, ValueError):
         return type(self), (self.key, self.value, self.remedy), vars(self)
 
 
-class NotElastic(ConfigError):
+class _Refusal(ElasWaveError):
+    """An error that must take effect even if an unedited script catches it."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        if on_refusal is not None:
+            on_refusal(self)
+
+
+class NotElastic(ConfigError, _Refusal):
     """The script is valid, but does something that is not elastic; `reason` says why, and `remedy` what to do.
 
     An unedited script that gets it in its first steps falls back: it begins again, and restarts after a failure.
@@ -42,14 +51,12 @@ class NotElastic(ConfigError):
         super().__init__(key, value, with_remedy(reason, remedy))
         self.reason = reason
         self.remedy = remedy
-        if on_refusal is not None:
-            on_refusal(self)
 
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...], dict[str, object]]:
         return type(self), (self.key, self.value, self.reason, self.remedy), vars(self)
 
 
-on_refusal: Callable[[NotElastic], None] | None = None  # set in the worker of an unedited script
+on_refusal: Callable[[ElasWaveError], None] | None = None  # set in the worker of an unedited script
 
 
 class WorkersDiffer(ConfigError):
@@ -60,7 +67,7 @@ class LaunchError(ElasWaveError):
     """The job could not start, or has failed: too few workers, or repeated failures in the same step."""
 
 
-class Differs(LaunchError):
+class Differs(LaunchError, _Refusal):
     """A new worker has diverged from the others: they continue without it, and it is not replaced."""
 
 
@@ -80,7 +87,7 @@ class TlsError(AuthenticationError):
     """One side of a connection has no TLS, or no certificate that the other accepts."""
 
 
-class RefusedError(ElasWaveError):
+class RefusedError(_Refusal):
     """The primary refused this worker; restarting it would not help."""
 
 

@@ -26,6 +26,7 @@ from transformers.utils.logging import set_verbosity
 from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import Runtime, ShardedRuntime
@@ -234,6 +235,7 @@ class Elastic(_AnyTrainer):
 
     def __join(self) -> Job:
         """Join a job for this training; a sharded model gets the job that all the script's sharded models share."""
+        self.args.seed = seed_of_job(self.args.seed)
         if self.__sharding is None:
             return launched.join(self.args.seed)
         from elaswave.integrations.sharding.model import job_for_sharded_models

@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.accelerate_state import answered_by
+from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import default_group, role, world
 from elaswave.integrations.interface.process_group import FrameworkCall, calling, run_collective
 from elaswave.integrations.lightning.package import CPUAccelerator, RunningStage, _get_distributed_sampler
@@ -25,7 +26,12 @@ def device_of(accelerator: Any) -> torch.device:
 
 
 def seed_of_lightning() -> int | None:
-    return int(os.environ[SEED_VARIABLE]) if SEED_VARIABLE in os.environ else None
+    """Return the seed of `seed_everything`, if any; in a new worker it becomes the job's, also for Lightning."""
+    if SEED_VARIABLE not in os.environ:
+        return None
+    seed = seed_of_job(int(os.environ[SEED_VARIABLE]))
+    os.environ[SEED_VARIABLE] = str(seed)
+    return seed
 
 
 def claim_global_rank() -> int:

@@ -18,7 +18,7 @@ NOTED_MAX = 8  # each keeps the frames of its traceback in memory
 
 
 class Refusal(NamedTuple):
-    error: errors.NotElastic
+    error: errors.ElasWaveError
     steps_trained: int
 
 
@@ -30,8 +30,8 @@ def watch() -> None:
     errors.on_refusal = _note
 
 
-def _note(error: errors.NotElastic) -> None:
-    """Keep a `NotElastic` error as it is raised, so that `_report` can tell at exit if the script has caught it."""
+def _note(error: errors.ElasWaveError) -> None:
+    """Keep a refusal as it is raised, so that `_report` can tell at exit if the script has caught it."""
     _noted.append(Refusal(error, this_worker.steps_trained))
     atexit.unregister(_report)
     atexit.register(_report)  # again, to run before the handler that would end the job as a success
@@ -44,7 +44,7 @@ def is_caught_by_script(error: BaseException) -> bool:
 
 
 def _report() -> None:
-    """Report at exit a `NotElastic` error that the script has caught, so that the job doesn't end as a success.
+    """Report at exit a refusal that the script has caught, so that the job doesn't end as a success.
 
     The worker ends as if nobody had caught the error. If its training has gone on or is safely over, it only warns.
     """
