@@ -56,6 +56,21 @@ class Handle(Meter):
         self.count = -1
 
 
+class Trainer:
+    """As a toolkit's trainer, it has the loop, and an iterator beside its sums and its average."""
+
+    def __init__(self, average):
+        self.numbers = iter(range(100))
+        self.total = 0.0
+        self.average = average
+
+    def train(self, batches, compute, model):
+        for batch in batches:
+            self.total += compute(batch)
+            if self.average is not None:
+                self.average.update_parameters(model)
+
+
 def train(batches, compute):
     """As a toolkit, it has the loop, and sums in its own variables."""
     total = 0.0

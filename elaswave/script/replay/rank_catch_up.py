@@ -46,6 +46,7 @@ UNLIKE = (
     "If that comes from gradients or weights, which they have changed since, what the script has made of it may be "
     "wrong. See docs/limits.md"
 )
+STARTS_OVER = "{paths} starts over: only rank {rank} had it, and it is too large to be copied. See docs/limits.md"
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 
@@ -257,6 +258,10 @@ class RankCatchUp:
         loop.script.note_answer(rank == 0)  # what a new main worker takes over is older than its own values
         if (stored := package["values"].get(rank)) is not None:
             values = values_of(as_bytes(stored))
+            if values.left_out:
+                of_survivor = values_of(as_bytes(package["of_survivor"]))
+                if lost := loop.script.own_values.drop_incomplete_modules(values, of_survivor):
+                    worker_log.warning(STARTS_OVER.format(rank=rank, paths=format_paths(lost)))
             snapshots.restore(values)
             if values.left_out and self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
                 worker_log.warning(LEFT_OUT.format(rank=rank, step=self._step, paths=format_paths(values.left_out)))

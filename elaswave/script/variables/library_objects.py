@@ -65,6 +65,14 @@ def has_variables_of_script(frame: FrameType) -> bool:
     return objects.is_of_script(module) or (_may_train(module) and not frame.f_code.co_flags & CO_GENERATOR)
 
 
+def runs_method_of(frame: FrameType, thing: Any) -> bool:
+    """Return whether a running function is a method that was called on this object."""
+    code = frame.f_code
+    class_name = code.co_qualname.rpartition(".")[0]
+    is_of_class = code.co_argcount > 0 and any(base.__qualname__ == class_name for base in type(thing).__mro__)
+    return is_of_class and objects.attributes_of(frame).get(code.co_varnames[0]) is thing
+
+
 @cache
 def _may_train(module: str) -> bool:
     """Return whether a module may run a training loop: it is neither Python's, nor TRL's, nor in `MACHINERY`."""

@@ -212,15 +212,18 @@ class MainValues:
         if not self._of_main:
             return
         restoration = Restoration(self._roots(), self._watch, _device(), copies_passing_objects=True)
-        failed = {*restoration.run(values, [path for path in values.paths if path in self._of_main])}
+        starting_over = self._watch.library_modules_around(self._of_main.intersection(values.left_out))
+        paths = [path for path in values.paths if path in self._of_main]
+        failed = {path for path in paths if path.startswith(starting_over)}
+        failed.update(restoration.run(values, [path for path in paths if path not in failed]))
         scan = self._watch.scan(self._roots(), is_limited=False)
         self._omit(scan, [path for path in scan.changes if path not in self._of_main or path in failed])
         self._on_device.add(copy_on_devices(scan))
         if lost := [*failed, *self._of_main.intersection(values.left_out)]:
             worker_log.warning(f"the new main worker lacks the last one's {format_paths(sorted(lost))}; {REMEDY}")
         if outdated := self._of_main & self._outdated:
-            paths = format_paths(sorted(outdated))
-            worker_log.warning(f"the new main worker has {paths} as of one step earlier, being on a device; {REMEDY}")
+            names = format_paths(sorted(outdated))
+            worker_log.warning(f"the new main worker has {names} as of one step earlier, being on a device; {REMEDY}")
 
     def report(self) -> dict[str, Any]:
         """Return what the main worker has changed since the script asked, in a form for JSON; empty on other workers.

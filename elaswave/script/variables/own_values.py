@@ -100,6 +100,14 @@ class OwnValues:
         self.committed.update(capture.on_host(), capture.left_out)
         self._outbox.confirm(capture)
 
+    def drop_incomplete_modules(self, values: RankValues, of_survivor: RankValues) -> list[str]:
+        """Remove from `values` the modules of libraries whose large weights no survivor has; return their paths."""
+        shared = [*of_survivor.paths, *of_survivor.left_out]
+        modules = self._watch.library_modules_around({*values.left_out})
+        lost = tuple(module for module in modules if not any(path.startswith(module) for path in shared))
+        values.records = {path: record for path, record in values.records.items() if not path.startswith(lost)}
+        return [module.removesuffix(".") for module in lost]
+
     def restore(self, values: RankValues, device: torch.device, paths: Collection[str] | None = None) -> list[str]:
         """Set this process's variables to a rank's `values`, or only some `paths`; return those that couldn't be set.
 

@@ -22,7 +22,14 @@ from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Hol
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
 from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Place, Scan, Work
 from elaswave.script.variables.capture.records import Record
-from elaswave.script.variables.library_objects import Role, Verdict, has_variables_of_script, role_of, verdict_on
+from elaswave.script.variables.library_objects import (
+    Role,
+    Verdict,
+    has_variables_of_script,
+    role_of,
+    runs_method_of,
+    verdict_on,
+)
 from elaswave.script.variables.objects import CONTAINERS, Roots, base_of, is_of_script
 from elaswave.state import rng
 
@@ -127,6 +134,20 @@ class Watch:
         nodes = _outermost(self._roots.values(), _is_made_by_library)
         return [node.path for node in nodes if _outermost([node], lambda part: part.is_compared_in_part)]
 
+    def library_modules_around(self, paths: Collection[str]) -> tuple[str, ...]:
+        """Return the paths, each with a dot, of the outermost modules of libraries with a parameter among `paths`.
+
+        If that parameter is lost, such a module must start over as a whole: an average that kept its count of updates
+        would go on from untrained weights.
+        """
+        lost = [node.path for node in self.owners.values() if node.kind is nn.Parameter and node.path in paths]
+
+        def is_wanted(node: Node) -> bool:
+            is_module = issubclass(node.kind, nn.Module) and not is_of_script(module_of(node.kind))
+            return is_module and any(path.startswith(f"{node.path}.") for path in lost)
+
+        return tuple(f"{node.path}." for node in _outermost(self._roots.values(), is_wanted)) if lost else ()
+
     def take_charge_of(self, records: Mapping[str, Record]) -> set[str]:
         """Tie the records that this process has got from another one to its own nodes; return the paths that fit.
 
@@ -222,6 +243,9 @@ class Watch:
             return
         is_outermost = holder.library_object is None and is_of_library(type(thing))
         node_type = NODE_TYPES[verdict_on(thing, self.kept)] if is_outermost else node_type_of(thing)
+        if is_outermost and node_type is not Holder and self._runs_loop(thing):
+            node_type = Holder
+            role = Role.OTHER
         is_inner_watched = not (issubclass(type(thing), nn.Module) and self._is_plain_library_module(thing))
         if node_type is None or (not is_inner_watched and holder.step == "_modules"):
             return
@@ -239,6 +263,13 @@ class Watch:
             node.begin(thing, scan, is_inner_watched=is_inner_watched)
         else:
             node.begin(thing, scan)
+
+    def _runs_loop(self, thing: Any) -> bool:
+        """Return whether a method of a library's object is among the roots, as with a toolkit's own trainer.
+
+        Its attributes are then variables like that method's, so an iterator or a file among them hides no other.
+        """
+        return any(type(root) is FrameType and runs_method_of(root, thing) for root in self._root_things.values())
 
     def _stop_copying(self, node: Node, born: int, scan: Scan, *, is_named: bool) -> None:
         """Stop copying a library's object that turns out to hold a resource or state in C, as a file opened late.
