@@ -16,7 +16,7 @@ from elaswave.base.device import CPU, finish_reads
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import ConfigError
 from elaswave.links.torch_group import TorchGroup
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.pass_state import PassState
 from elaswave.state.numerics.digests import digest_of_all
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.numerics.sums_by_dtype import NarrowSums, make_sums
@@ -83,7 +83,7 @@ def test_bytes_per_parameter(numerics, dtype, workers, weight, ratio, monkeypatc
     """The peak of whole steps: the second one is reduced at its end, as after a failure, later ones during backward."""
     with joined(numerics) as job:
         group = group_of(job, workers)
-        monkeypatch.setattr(Step, "_collectives", lambda step, _: group if step.number > 2 else None)
+        monkeypatch.setattr(PassState, "gradient_group", lambda state, _: group if state.step_number > 2 else None)
         monkeypatch.setattr(
             job.member.collective_backend, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0]
         )

@@ -32,7 +32,7 @@ from elaswave.job import Job
 from elaswave.links import guard
 from elaswave.links.torch_group import BLOCK_ELEMENTS, TorchGroup, resolve, why_slow
 from elaswave.script.kept import Kept
-from elaswave.script.loop.step import Step
+from elaswave.script.loop.pass_state import PassState
 from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend", 0)
@@ -386,7 +386,7 @@ def test_weights_of_16_bits_are_weighed_without_a_copy_of_all():
 
 def test_a_step_keeps_within_its_budget(job: Job, group: TorchGroup, monkeypatch: pytest.MonkeyPatch):
     """Of two workers with a GPU each: hardly anything crosses the bus, and the host lets the device work ahead."""
-    monkeypatch.setattr(Step, "_collectives", lambda *_: group)
+    monkeypatch.setattr(PassState, "gradient_group", lambda *_: group)
     monkeypatch.setattr(
         job.member.collective_backend, "carry", lambda *given: (given[-1](lambda _: group), group.finish())[0]
     )

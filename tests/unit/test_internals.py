@@ -45,9 +45,9 @@ CHECKED_FOR = {
     "integrations/automodel/": "fsdp automodel",
 }
 """By the beginning of a file's path: the declarations that are checked when it is used, besides its own patches."""
-OWN_NAMES = {"_next_batch", "_has_begun", "_begin_anew", "_journal_entry", "_take_journal_results", "_count_first"}
+OWN_NAMES = {"_next_batch", "_has_begun", "_journal_entry", "_take_journal_results", "_count_first"}
 OWN_NAMES |= {"_load_ahead", "_elaswave_origin", "_elaswave_preparation"}
-OWN_NAMES |= {"_before_backward", "_rank_gradients", "_summed_rounds", "_round_hooks"}
+OWN_NAMES |= {"_before_backward", "_pass", "_round_hooks"}
 """Of elaswave's objects, and unlike any of a library."""
 NOT_RELIED_ON = {
     "script/uses/callees.py": "_csv _io",  # under other names, writing to a file would only count as an escape
@@ -69,10 +69,6 @@ NOT_RELIED_ON = {
     "launch/agent/fork_server.py": "_copier",
     "launch/worker/node_client.py": "_send _send_hello",
     "launch/write_sandbox/folder.py": "_list_writable",
-    "script/loop/reduction.py": (
-        "_adopt_totals _batch_totals _collectives _exchange_collected _once_samples _own_collected "
-        "_repeated_batch _retained _retains_batches _sparse"
-    ),
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
     "integrations/interface/process_group.py": "_functional_collectives",

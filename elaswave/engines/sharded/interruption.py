@@ -78,7 +78,7 @@ class Interruption:
         finally:
             self.is_within_batches = False
         if not loop.status.step_is_abandoned:
-            loop.present_step._begin_anew(engine.gradients.open())
+            loop.present_step._pass.begin_anew(engine.gradients.open())
             loop.rechecks.skip_drawn_checks(loop.present_step.number)
         return not loop.status.step_is_abandoned
 

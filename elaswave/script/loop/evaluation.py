@@ -11,7 +11,7 @@ from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.shared_batches import SharedBatches, pending_logs
+from elaswave.script.loop.shared_batches import SharedBatches, batch_totals, exchange_collected, pending_logs
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.rng import key_of, restoring
 
@@ -102,9 +102,9 @@ class Evaluation(SharedBatches):
                     finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
                     loop.engine.confirm_results()
                     collects, summaries = workers.exchange(
-                        activity, bool(self._own_collected), batches=self._batch_totals(self._size)
+                        activity, bool(self._own_collected), batches=batch_totals(loop, self._size)
                     )
-                    collected = self._exchange_collected() if any(collects) else []
+                    collected = exchange_collected(loop, self._own_collected) if any(collects) else []
                     if workers.agree():
                         break
                 except PeerLost:
@@ -113,7 +113,7 @@ class Evaluation(SharedBatches):
             else:
                 return
             summaries["batches"].check(self._size)
-            self._adopt_totals(summaries["batches"])
+            summaries["batches"].store_in(self)
             self.collected = collected
         finally:
             self._on_end()

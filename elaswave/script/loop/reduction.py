@@ -1,7 +1,7 @@
 """The end of a pass: the workers exchange their reports, check them, and reduce gradients and buffers."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -14,9 +14,9 @@ from elaswave.run.event_fields import Error
 from elaswave.run.events import StepPart
 from elaswave.script.loop.batch_collectives import have_all_results
 from elaswave.script.loop.buffers import FirstBatch
-from elaswave.script.loop.rank_gradients import RankGradients
-from elaswave.script.loop.repetitions import RESCALED, RetainedGradients
-from elaswave.script.loop.shared_batches import BatchTotals, pending_logs
+from elaswave.script.loop.pass_state import PassState
+from elaswave.script.loop.repetitions import RESCALED
+from elaswave.script.loop.shared_batches import BatchTotals, batch_totals, exchange_collected, pending_logs
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.sums import Sums
@@ -39,9 +39,11 @@ class SideReport(NamedTuple):
 class Reduction:
     """One attempt to combine what all workers have computed in a pass over a step's batches."""
 
-    def __init__(self, loop: "Loop", step: "Step") -> None:
+    def __init__(self, loop: "Loop", step: "Step", state: PassState, own_collected: Mapping[int, Any]) -> None:
         self._loop = loop
         self._step = step
+        self._pass = state
+        self._own_collected = own_collected
 
     def run(self, sums: Sums) -> bool:
         """Exchange and reduce the results of all workers, and set the gradients and buffers of the step.
@@ -54,32 +56,31 @@ class Reduction:
         rechecks = summaries["rechecks"]
         if self._must_recompute(sums, reports, rechecks, largest):
             return False
-        self._step._rank_gradients = RankGradients(sums.parameters)  # frees their memory
-        self._step._retained = RetainedGradients()
-        self._step._retains_batches = False
+        self._pass.release_gradients(sums)
         of_batches: BatchTotals = summaries["batches"]
         of_batches.check(len(self._step.batches))
         is_audited = loop.rechecks.audits_sums(rechecks)
-        divisor = (of_batches.weight or 1.0) / self._step._summed_rounds
+        divisor = (of_batches.weight or 1.0) / self._pass.summed_rounds
         sum_digests = self._reduce_gradients(sums, reports, divisor, is_audited=is_audited)
         if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
             return False
-        used_rows = self._step._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
+        used_rows = self._pass.sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
         statistics, of_first_batch = self._reduce_buffers(reports)
-        collected = self._step._exchange_collected() if any(report["collects"] for report in reports) else []
-        self._step._once_samples = loop.once.exchange([report["once"] for report in reports])
+        has_collected = any(report["collects"] for report in reports)
+        collected = exchange_collected(loop, self._own_collected) if has_collected else []
+        self._pass.once_samples = loop.once.exchange([report["once"] for report in reports])
         loop.reports.record_ballot(self._step, [] if loop.assignment.piece else sorted(loop.assignment.done))
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
         loop.ranks.commit_reduction(self._step.number)
         sums.set_gradients(summaries["touched"], largest)
-        self._step._sparse.make_sparse(used_rows)
+        self._pass.sparse.make_sparse(used_rows)
         self._step.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(self._step.batches) * loop.assignment.pieces, of_first_batch)
         loop.rechecks.note_agreed(rechecks)
-        self._step._adopt_totals(of_batches)
+        of_batches.store_in(self._step)
         self._step.collected = collected
         return True
 
@@ -87,7 +88,7 @@ class Reduction:
         """Exchange which batches each worker has, how large their gradients are, and what else has changed."""
         loop = self._loop
         overlaps = loop.engine.computes_alone
-        overlapped_divisor = sums.overlap_remaining(self._step._collectives(sums)) if overlaps else None
+        overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
         capture = loop.ranks.capture_for_reduction()
         pending_reads = [
             *(capture.pending_reads() if capture else ()),
@@ -104,13 +105,13 @@ class Reduction:
         side_reports = _side_reports(loop)
         own_report = {
             "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
-            "sparse": self._step._sparse.report(),
+            "sparse": self._pass.sparse.report(),
             "statistics_moved": loop.buffers.has_moved,
             "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
             "state": loop.comparison.report(),
-            "failed_proof": self._step._repeated_batch if loop.gradients.has_failed_determinism_check else None,
+            "failed_proof": self._pass.repeated_batch if loop.gradients.has_failed_determinism_check else None,
             "is_noisy": loop.gradients.is_noisy,
-            "collects": bool(self._step._own_collected),
+            "collects": bool(self._own_collected),
             "once": loop.once.report(),
             "collectives": loop.collectives.report(),
             "variables": capture and loop.ranks.offer_in_reduction(capture),
@@ -121,7 +122,7 @@ class Reduction:
         reports, summaries = loop.workers.exchange(
             activity,
             own_report,
-            batches=self._step._batch_totals(len(self._step.batches)),
+            batches=batch_totals(loop, len(self._step.batches)),
             largest=maxima(sums.largest),
             touched=maxima(sums.touched, bool),
             rechecks=sparse_rows(loop.workers.group, loop.rechecks.report()),
@@ -170,14 +171,14 @@ class Reduction:
         if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
             if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
-                self._step._begin_anew(sums)
+                self._pass.begin_anew(sums)
             return True
         if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_proof"] for report in reports])):
             return True
         of_collectives = [report["collectives"] for report in reports]
         if (knowledge := loop.collectives.review(of_collectives)) is not None:
             if loop.workers.agree():
-                self._step._begin_anew(sums, knowledge)
+                self._pass.begin_anew(sums, knowledge)
             return True
         ruling = loop.rechecks.review_batches(rechecks, had_results=have_all_results(of_collectives))
         if self._is_overruled(sums, ruling):
@@ -188,13 +189,13 @@ class Reduction:
         if loop.workers.agree():
             if not is_stale:
                 sums.rescale(largest)
-            are_retained = loop.ranks.are_real or (self._step._retains_batches and loop.ranks.repetitions.are_avoided)
+            are_retained = loop.ranks.are_real or (self._pass.retains_batches and loop.ranks.repetitions.are_avoided)
             if are_retained and not is_stale:
-                self._step._retained.sum_again(sums, len(self._step.batches))
+                self._pass.retained.sum_again(sums, len(self._step.batches))
             elif not loop.gradients.sum_again():
                 if loop.ranks.sharded.are_complete or (loop.ranks.repetitions.are_avoided and not is_stale):
                     loop.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
-                self._step._begin_anew(sums)
+                self._pass.begin_anew(sums)
         return True
 
     def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
@@ -208,7 +209,7 @@ class Reduction:
         if loop.workers.agree():
             loop.rechecks.referee.enforce(loop.workers, ruling)
             loop.gradients.forget_determinism_check()
-            self._step._begin_anew(sums)
+            self._pass.begin_anew(sums)
         return True
 
     def _reduce_gradients(

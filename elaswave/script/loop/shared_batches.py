@@ -32,6 +32,11 @@ class BatchTotals(NamedTuple):
         if (numbers := self.miscounted) is not None:
             raise CorruptState(f"the workers have computed the batches {numbers}, and not each of {num_batches} once")
 
+    def store_in(self, batches: "SharedBatches") -> None:
+        """Give a step or an evaluation these means and sums. Other names, as of an earlier pass, stay."""
+        batches.means |= self.means
+        batches.totals |= self.totals
+
 
 class SharedBatches:
     """Batches of which every worker computes a part, with means and sums of logged numbers.
@@ -145,34 +150,30 @@ class SharedBatches:
     def _end_batch(self) -> dict[str, Any]:
         return {"weight": self._weight, "logged": self._logged}
 
-    def _exchange_collected(self) -> list[Any]:
-        """Gather the collected values of all workers, and return them in order of batch. Collective."""
-        loop = self._loop
-        values = dict[int, Any]()
-        group = loop.workers.group
-        numbers = filter(self._own_collected.__contains__, loop.assignment.done)
-        own_values = {loop.assignment.place_of(number): self._own_collected[number] for number in numbers}
-        for of_worker in states.all_gather(group, own_values, loop.member.device):
-            values |= of_worker
-        values |= own_values
-        return [values[number] for number in sorted(values)]
 
-    def _batch_totals(self, num_batches: int) -> Summary:
-        """Return this worker's batch results as a summary for an exchange.
+def exchange_collected(loop: "Loop", own_collected: Mapping[int, Any]) -> list[Any]:
+    """Gather the collected values of all workers, and return them in order of batch. Collective."""
+    values = dict[int, Any]()
+    group = loop.workers.group
+    numbers = filter(own_collected.__contains__, loop.assignment.done)
+    own_values = {loop.assignment.place_of(number): own_collected[number] for number in numbers}
+    for of_worker in states.all_gather(group, own_values, loop.member.device):
+        values |= of_worker
+    values |= own_values
+    return [values[number] for number in sorted(values)]
 
-        One worker gets the results of all batches, and the others only their `BatchTotals`.
-        """
-        assignment = self._loop.assignment
-        own_results = [
-            [assignment.place_of(number), result["weight"], result["logged"]]
-            for number, result in assignment.done.items()
-        ]
-        summary = concatenation(own_results, lambda results: add_up(results, num_batches * assignment.pieces))
-        return summary._replace(decode=BatchTotals._make)
 
-    def _adopt_totals(self, of_batches: BatchTotals) -> None:
-        self.means |= of_batches.means
-        self.totals |= of_batches.totals
+def batch_totals(loop: "Loop", num_batches: int) -> Summary:
+    """Return this worker's batch results as a summary for an exchange.
+
+    One worker gets the results of all batches, and the others only their `BatchTotals`.
+    """
+    assignment = loop.assignment
+    own_results = [
+        [assignment.place_of(number), result["weight"], result["logged"]] for number, result in assignment.done.items()
+    ]
+    summary = concatenation(own_results, lambda results: add_up(results, num_batches * assignment.pieces))
+    return summary._replace(decode=BatchTotals._make)
 
 
 def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:

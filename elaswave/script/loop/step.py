@@ -1,7 +1,6 @@
 """One step of a training loop: its batches are handed out to the script, until `reduction` has them all."""
 
 import copy
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
@@ -14,17 +13,12 @@ from elaswave.links.reports import concatenation
 from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
-from elaswave.script.loop.batch_collectives import Place
-from elaswave.script.loop.passes import Knowledge
-from elaswave.script.loop.rank_gradients import RankGradients
+from elaswave.script.loop.pass_state import PassState
 from elaswave.script.loop.reduction import Reduction
-from elaswave.script.loop.repetitions import RETAINED_MAX, RetainedGradients
 from elaswave.script.loop.round_hooks import RoundHooks
 from elaswave.script.loop.shared_batches import NoCommunication, SharedBatches, has_process_group
-from elaswave.script.loop.sparse import SparseGradients
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
-from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
@@ -58,14 +52,8 @@ class Step(SharedBatches):
         self.passes = 0
         self.whole = False
         self.has_finite_gradients = True
-        self._has_handed_out = False
-        self._rank_gradients = RankGradients(())
-        self._retained = RetainedGradients()
-        self._retains_batches = False
+        self._pass = PassState(loop, number, len(batches))
         self._round_hooks: RoundHooks | None = None
-        self._summed_rounds = 1  # the gradient is the sum over so many rounds of batches, and not their mean
-        self._repeated_batch = 0
-        self._once_samples = dict[str, Any]()
         self._count_of: Callable[[Any], Any] | None = None
         self._counts = dict[int, Any]()
         self._loaded = dict[int, Any]()
@@ -155,8 +143,10 @@ class Step(SharedBatches):
             return 1.0
         if loop.assignment.current % size + size >= len(self.batches):
             return 1.0
-        self._rank_gradients.put_back(but_for=self._sparse.indices)  # their rows are noted before they are added
-        return self._rank_gradients.factor_for(self._weight)
+        self._pass.rank_gradients.put_back(
+            but_for=self._pass.sparse.indices
+        )  # their rows are noted before they are added
+        return self._pass.rank_gradients.factor_for(self._weight)
 
     # -- a pass ------------------------------------------------------------------------------------------------
 
@@ -185,7 +175,7 @@ class Step(SharedBatches):
         finally:
             loop.collectives.end_pass()
         if loop.status.step_is_abandoned:
-            if not self._has_handed_out:
+            if not self._pass.has_handed_out:
                 yield from self._any_batch()
             loop.engine.after_batches(is_abandoned=True)
             return
@@ -193,7 +183,7 @@ class Step(SharedBatches):
         self.whole = True
         findings = forms_in(caller) != forms_before, loop.replayed.may_count(caller)
         loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings, loop.ranks.are_real])
-        loop.once.learn(self._once_samples)
+        loop.once.learn(self._pass.once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
@@ -219,7 +209,6 @@ class Step(SharedBatches):
         sums = loop.gradients.open()
         self.passes += 1
         self.whole = False
-        self._has_handed_out = False
         loop.script.begin_pass(loop.collectives.row_size)
         loop.ranks.batch_changes.begin_pass()
         loop.ranks.repetitions.begin_pass(self.number)
@@ -228,19 +217,8 @@ class Step(SharedBatches):
         loop.comparison.begin()
         sums.begin(len(self.batches))
         loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
-        self._sparse = SparseGradients(sums.parameters)
-        self._rank_gradients = RankGradients(sums.parameters)
-        self._retained = RetainedGradients()
-        self._retains_batches = self._may_retain(sums)
+        self._pass.begin(sums)
         return sums
-
-    def _may_retain(self, sums: Sums) -> bool:
-        """Return whether to keep the gradients of each batch until the scales fit; sharded sums keep their own."""
-        loop = self._loop
-        if not (loop.ranks.repetitions.are_avoided and loop.engine.computes_alone and loop.member.is_exact):
-            return False
-        num_rounds = math.ceil(len(self.batches) / len(loop.workers.ids))
-        return num_rounds * sum(parameter.numel() for parameter in sums.parameters) <= RETAINED_MAX
 
     def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
         """Yield batches and reduce their results, until every batch is in the sums once or the step is abandoned."""
@@ -256,35 +234,13 @@ class Step(SharedBatches):
                 yield from self._round_hooks.remaining() if self._round_hooks else ()
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
-                    self._begin_anew(sums)
-                elif Reduction(self._loop, self).run(sums):
+                    self._pass.begin_anew(sums)
+                elif Reduction(self._loop, self, self._pass, self._own_collected).run(sums):
                     return
             except PeerLost:
                 if not self._loop.engine.recover_in_step():
                     return
                 sums = self._loop.gradients.open()
-
-    def _begin_anew(self, sums: Sums, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
-        """Forget all batches that were computed in this pass, so that they are computed again.
-
-        `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.
-        """
-        loop = self._loop
-        sums.begin(len(self.batches))
-        loop.buffers.discard_batches()
-        loop.assignment.begin_anew()
-        if loop.ranks.is_pass_void:
-            loop.assignment.redistribute({})
-        loop.ranks.is_pass_void = False
-        self._rank_gradients = RankGradients(sums.parameters)
-        self._retained = RetainedGradients()
-        self._retains_batches = False
-        loop.ranks.repetitions.ask_for_determinism_check()
-        if loop.collectives.has_guessed:
-            loop.script.undo_pass(loop.collectives.row_size)
-        loop.script.repeat_pass()
-        loop.collectives.begin_anew(knowledge)
-        loop.rechecks.begin_anew(self.number, len(self.batches))
 
     # -- computing ---------------------------------------------------------------------------------------------
 
@@ -319,7 +275,7 @@ class Step(SharedBatches):
             sums.prepare_batch()
             batch = self._load(number)
             is_hidden = loop.script.hides(number) or loop.ranks.takeover.is_batch_counted_already
-            is_computed_twice = loop.must_check_determinism and not self._rank_gradients.has_begun
+            is_computed_twice = loop.must_check_determinism and not self._pass.rank_gradients.has_begun
             hides_both = (
                 is_computed_twice and is_hidden and bool(loop.ranks.size)
             )  # the script has seen it as a real rank
@@ -332,14 +288,14 @@ class Step(SharedBatches):
             self._begin_batch()
             # A rank with a filler may wait in a collective for this one, and reduces nothing until then.
             if is_last and loop.engine.computes_alone and not loop.assignment.num_fillers:
-                sums.overlap_last_batch(self._collectives(sums), self._weight_of_gradients)
+                sums.overlap_last_batch(self._pass.gradient_group(sums), self._weight_of_gradients)
             watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) if is_computed_twice else None
             yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number), watcher=watcher)
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_computed_twice:
                 loop.gradients.carried_values = loop.script.carried_values()
                 loop.gradients.compare_computations(defers=loop.rechecks.reviews_determinism)
-                self._repeated_batch = number
+                self._pass.repeated_batch = number
                 loop.hints.tell_of_counters(loop.gradients.carried_values)
             loop.script.put_back()
             if loop.assignment.counts:
@@ -354,25 +310,21 @@ class Step(SharedBatches):
         Only the sum over ranks is exact. A real rank keeps its floats until the scales are known to fit.
         """
         ranks = self._loop.ranks
-        of_rank = self._rank_gradients
+        of_rank = self._pass.rank_gradients
         of_rank.put_back()
         if self._round_hooks:
             self._round_hooks.add_gradients()
         if ranks.size and number + ranks.size < len(self.batches):
             of_rank.set_aside()
             return
-        weight = self._weight_of_gradients()
-        self._rank_gradients = RankGradients(sums.parameters)
-        if is_retained := ranks.are_real or self._retains_batches:
-            self._retained.add(sums, weight)
-        sums.accumulate(weight, is_last=is_last, may_overwrite=not is_retained)
+        self._pass.add_to_sums(sums, self._weight_of_gradients(), is_last=is_last)
 
     def _weight_of_gradients(self) -> float:
         """Return the weight with which the present gradients enter the sums.
 
         It is the batch's own, or that of its rank's first batch if the rank adds up several.
         """
-        return self._rank_gradients.weight or self._weight
+        return self._pass.rank_gradients.weight or self._weight
 
     def _fill_last_round(self) -> None:
         """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
@@ -400,7 +352,7 @@ class Step(SharedBatches):
             number, log = loop.rechecks.pending[0]
             batch = self._load(number)
             watcher = log.recording() if log else self._guard_of_first_batch()
-            loop.script.snapshot_before_batch(is_first_batch=not self._has_handed_out)
+            loop.script.snapshot_before_batch(is_first_batch=not self._pass.has_handed_out)
             yield from self._compute_in_vain(number, batch, is_compared=True, watcher=watcher)
             del loop.rechecks.pending[0]
 
@@ -494,7 +446,7 @@ class Step(SharedBatches):
         drawn_as = min(number, len(self.batches) - 1)  # a filler draws what the last batch does
         loop.seed_generators(self.number, self.passes, drawn_as)
         loop.member.liveness.note_batch_shape(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
-        self._has_handed_out = True
+        self._pass.has_handed_out = True
         with (
             loop.member.part(StepPart.FORWARD, micro_batch=drawn_as),
             loop.generators.seeded(loop.cursor.seed, self.number, self.passes, drawn_as),
@@ -506,12 +458,4 @@ class Step(SharedBatches):
         ):
             yield batch
         loop.engine.after_batch()
-        self._sparse.make_dense()
-
-    def _collectives(self, sums: Sums) -> CollectiveGroup | None:
-        """Return the group that transports this step's gradients, as far as that is known.
-
-        Returns None if there is only one worker.
-        """
-        workers = self._loop.workers
-        return workers.collective_backend.present(workers.group, sums.device) if len(workers.ids) > 1 else None
+        self._pass.sparse.make_dense()

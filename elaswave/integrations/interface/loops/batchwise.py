@@ -156,7 +156,7 @@ class BatchwiseTraining:
         """The factor for the present batch's loss. A script that weighs its batches has asked for their mean."""
         if self._step is None or not self._divides_loss:
             return 1.0
-        return 1 / (self._step._summed_rounds if self._is_weighed else self.accumulate)
+        return 1 / (self._step._pass.summed_rounds if self._is_weighed else self.accumulate)
 
     def enter_for_evaluation(self, loader: DataLoader) -> None:
         """Enter the job with an empty loop, if a sharded model is evaluated before its training.
@@ -343,7 +343,7 @@ class BatchwiseTraining:
         """
         loop = loop_of(self.job)
         if self._divides_loss:
-            step._summed_rounds = data_parallel.rounds_in(len(step.batches), self.data_ranks)
+            step._pass.summed_rounds = data_parallel.rounds_in(len(step.batches), self.data_ranks)
         self._checks.begin_step()
         self._batches = batches_of(loop, step)
         loop.optimizer_hooks.has_stepped = False
@@ -467,7 +467,7 @@ class BatchwiseTraining:
             loop.carried_gradients.add()
             loop.ranks.step_copies.after_backward()
         elif self.shows_rank_gradients:
-            self._step._rank_gradients.show()
+            self._step._pass.rank_gradients.show()
 
     def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]

@@ -100,7 +100,7 @@ class LoopChecks:
 
     def take_back_gradients(self, step: Step) -> None:
         """Take a rank's sum from the script; raise NotElastic if it changes only those of some imitated ranks."""
-        is_edited = step._rank_gradients.take_back()
+        is_edited = step._pass.rank_gradients.take_back()
         if is_edited is not None and self._edits.setdefault(self._training.present_round, is_edited) != is_edited:
             raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
 
