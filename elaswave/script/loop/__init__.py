@@ -1,4 +1,5 @@
-"""A training loop that the script writes itself, whether every worker has the whole model or some rows of it.
+"""A training loop that the script writes itself, whether every worker has the whole model or a shard of it.
 
-`loop` goes from step to step, and `step` through the batches of one. `engine` says what they need of an engine.
+`entry` leads into a loop, `loop` goes from step to step, and `step` through the batches of one.
+`engine` says what they need of an engine.
 """

@@ -4,9 +4,13 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
+
+if TYPE_CHECKING:
+    from elaswave.script.data.batches import Batches
+    from elaswave.script.loop.status import Cursor
 
 
 class Driver(Enum):
@@ -44,3 +48,25 @@ class LoopKind:
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
     loads_by_rank: bool = False
     batches_by_substep: bool = False
+
+    def for_loader(self, loader: Any) -> "LoopKind":
+        """Return the kind of a loop over a loader: this one for the adapter's loader, and else that of `job.steps`."""
+        return self if loader is self.loader else LoopKind()
+
+    def order_in(self, epoch: int, cursor: "Cursor", seed: int) -> DataLoader | None:
+        """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
+        return self.reordered(seed) if self.reordered and epoch >= cursor.first_corrected_epoch else None
+
+    def streams_in(self, epoch: int, cursor: "Cursor", batches: "Batches") -> Sequence[Any]:
+        """Return the part of the stream that each rank reads in an epoch; none if they take turns in all of it."""
+        applies = batches.loader is self.loader and epoch >= cursor.first_epoch_by_shards
+        return self.streams_of_ranks if applies else ()
+
+    def dataset_epoch_in(self, epoch: int, cursor: "Cursor", batches: "Batches") -> int | None:
+        """Return what the data set's `set_epoch` gets for an epoch, or None for no call.
+
+        In a loop of the script's own, only a stream is told its pass, which the script can't see.
+        """
+        if batches.loader is self.loader and epoch >= cursor.first_set_epoch:
+            return None if self.dataset_epoch is None else self.dataset_epoch(epoch)
+        return epoch if batches.stream else None

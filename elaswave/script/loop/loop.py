@@ -2,40 +2,29 @@
 
 import math
 import sys
-from collections import abc
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-import torch
-
 from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
-from elaswave.config import Denormals
-from elaswave.core.denormals import choose_denormals, unmark_denormals
 from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice, note_dismissal
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import commit_step
 from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import ConfigError, Dismissed, NotElastic
-from elaswave.launch import write_sandbox
-from elaswave.launch.unedited import start_seed
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.run.events import StepPart
 from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
-from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
-from elaswave.script.data.generators import OwnGenerators, script_variables
-from elaswave.script.data.rank_data import rank_data_of
-from elaswave.script.data.rank_loaders import RankBatches
-from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, generators_of, keep_initial_seed, seed_all
+from elaswave.script.data.epochs import Epochs, LoopRequest
+from elaswave.script.data.generators import OwnGenerators
+from elaswave.script.data.seeds import BEFORE_BATCHES, Generator, keep_initial_seed, seed_all
 from elaswave.script.kept import Kept
-from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY, Corrections
-from elaswave.script.loop import checkpoints, state
+from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.loop.accumulation import UnusedGradients
 from elaswave.script.loop.admission import Admission
 from elaswave.script.loop.assignment import BatchAssignment
@@ -45,6 +34,7 @@ from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.carried_gradients import CarriedGradients
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
+from elaswave.script.loop.entry import LoopEntry
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
@@ -53,13 +43,11 @@ from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
-from elaswave.script.loop.position import Position, position_for_script
 from elaswave.script.loop.ranks import Ranks
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.refusals import LateRefusal
 from elaswave.script.loop.regrouping import Regrouping
 from elaswave.script.loop.reports import Reports
-from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.status import Cursor, LoopStatus
 from elaswave.script.loop.step import Step
@@ -68,7 +56,6 @@ from elaswave.script.loop.trackers import Trackers
 from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.inspection import Inspector
-from elaswave.script.replay.newcomer import Newcomer
 from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.script.replay.steps import ReplayedSteps
 from elaswave.script.replay.verification import Verification
@@ -84,11 +71,6 @@ COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so ma
 LEFT_BEFORE_BACKWARD = (
     "the training loop was left in the midst of a step, or without its `for`. Leave it behind optimizer.step(); to "
     "look at a batch, write next(iter(loader))"
-)
-NESTED_LOOPS = "a training begins within another one; end the first before, and evaluate within torch.no_grad()"
-OTHER_DIGITS = (
-    "resumes from a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
-    "to avoid that, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
 )
 
 
@@ -119,8 +101,6 @@ class Loop:
     batches: Batches
     buffers: Buffers
     epochs: Epochs
-    _first_epoch_size: int | None
-    _loaded_scales: list[int] | None
 
     def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
         """Create all parts of the loop for one training.
@@ -145,6 +125,7 @@ class Loop:
         self.status = LoopStatus(member, self.workers, self.replay)
         self.generators = OwnGenerators()
         self.hints = Hints(kept, self.script, self.status)
+        self.entry = LoopEntry(self)
         self.regrouping = Regrouping(self)
         self.admission = Admission(self, between_trainings.ready_signals)
         self.boundaries = Boundaries(self)
@@ -198,12 +179,12 @@ class Loop:
 
         Afterwards it ends the job, unless `with job:` does.
         """
-        position = self._open_loop(loader, request)
+        position = self.entry.open(loader, request)
         try:
             self.engine.before_loop()
-            self._begin_training()
-            if (yield from self._catch_up(position)):
-                self._join_loop(position)
+            self.entry.begin_training()
+            if (yield from self.entry.catch_up(position)):
+                self.entry.join(position)
                 yield from self._train()
             self.replay.resume()
             if not self.member.is_in_with_block:  # otherwise `with job:` ends the job
@@ -410,208 +391,6 @@ class Loop:
         """Return whether the workers compare their weights after this step."""
         return self.member.is_exact or step % COMPARED_EVERY == 0
 
-    # -- the begin of a loop -----------------------------------------------------------------------------------
-
-    def _open_loop(self, loader: Any, request: LoopRequest) -> Position | None:
-        """Set up a new loop over a loader: its index, batches, buffers, random generators and epochs.
-
-        Returns the position that the script has loaded from a checkpoint of its own, if any.
-        """
-        if self.is_in_step:
-            reason = "begins inside another training loop"
-            remedy = "evaluate with job.share(loader), or end the first loop before"
-            raise NotElastic("job.steps", f"step {self.member.step + 1}", reason, remedy).or_for_frameworks(
-                NESTED_LOOPS
-            )
-        if self.script.is_explicit and not self.member.is_in_with_block:
-            why = "can't tell a `break` from an error without looking into the script; write `with ew.join() as job:`"
-            raise ConfigError("elasticity.script_state", "explicit", why)
-        self.replay.pause()
-        self.close_left_step(resumes_script=False)
-        position = bookmark.read(loader)
-        if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
-            self.status.first_index = position["loop"]
-        if self.status.index < 0:
-            self.status.cursor = replace(
-                self.cursor, seed=self.member.config.training.seed, script_seed=torch.initial_seed()
-            )
-        self.status.index = max(self.status.first_index, self.status.index + 1)
-        self.request = request
-        this_worker.computed_step = -1
-        if self.member.has_finished:
-            why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
-            raise ConfigError("job.steps", "this job", why)
-        self._loaded_scales = take_scales(self.kept.optimizers, request.after)
-        self.kernels.begin_loop()
-        is_of_ranks = rank_data_of(loader) is not None
-        self.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
-        as_rank = self.kind.as_rank if loader is self.kind.loader else nullcontext
-        self.batches = (RankBatches if is_of_ranks else Batches)(
-            loader,
-            self.data_seed,
-            self._coming_batches,
-            request.batches_per_step,
-            ends_with_data=request.steps is None,
-            keeps_loader_order=loader is self.kind.loader,
-            reordered=self._reordered_loader,
-            dataset_epoch=self._dataset_epoch,
-            streams_of_ranks=self._streams_of_ranks,
-            as_rank=as_rank,
-            stream_as_rank=as_rank if self.kind.loads_by_rank else nullcontext,
-        )
-        bookmark.attach(loader, partial(position_for_script, self))
-        kept = self.kept
-        self.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters())
-        self.comparison.begin_loop(self.buffers)
-        self.unused_gradients.begin_loop()
-        self.kept.begin_loop()
-        self.ranks.begin_loop(self.kind if loader is self.kind.loader else LoopKind())
-        self.attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
-        variables = {"kept": self.kept.given} if self.script.is_explicit else script_variables()
-        self.generators.find({"modules": self.kept.modules, **variables}, self.attribute_generators)
-        self._first_epoch_size = self.batches.size(request.first_epoch)
-        self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
-        self.status.cursor = replace(self.cursor, next_batch=position.get("place") if position else None)
-        return position
-
-    def _begin_training(self) -> None:
-        """Install the optimizer hooks, identify the data, and begin the training, if this is its first loop."""
-        if self.optimizer_hooks.were_installed:
-            return
-        member = self.member
-        self.optimizer_hooks.install()
-        member.data_identity = self.batches.identity()
-        contents = self.batches.contents_of_objects() if this_worker.knows_rank else ""
-        self.compared_data = member.data_identity + contents
-        if this_worker.knows_rank and member.view is None:
-            start_seed.follow(checkpoints.marks_to_resume(self))
-            start_seed.compare_data(self.compared_data)
-        num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
-        self.reports.update_config(self.status.index, self.epochs, num_steps)
-        member.prepare_offer()
-        self.fallback.watch()
-        main_tasks.follow(self)
-        self.replay.begin_training(self.workers, Newcomer(self), is_later=member.stay is not None)
-        if member.view is not None:
-            self.boundaries.begin_training()
-
-    def _catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
-        """Replay the steps that the journal has of this loop, and return False if the others have finished the loop.
-
-        `position` is the one that the script has loaded from a checkpoint of its own, if any.
-        """
-        after = self.request.after
-        last_done = position["step"] + after if position else -after or None
-        if not (yield from self.replayed.offer_steps(last_done)):
-            return False
-        if self.workers.loop_index > self.status.index:  # the checkpoint of a later loop, without a journal
-            self.replay.repeat_code()
-            return False
-        if self.replay.was_resumed and self.replay.has_replayed and self.workers.loop_index < self.status.index:
-            self.replayed.check_reached()
-        return True
-
-    def _join_loop(self, position: Position | None) -> None:
-        """Begin a loop together with the other workers, or go on in the one that they are in.
-
-        This ends the replay, and sets the state and the next batch. `position` is as in `_catch_up`.
-        """
-        request = self.request
-        older_values = self.inherited_script_state.get("changes")
-        self.end_replay()
-        self.inspector.begin_loop()
-        self.member.check_placement(self.kept.parameters())
-        is_later_training = self.boundaries.begins_later_training
-        self.boundaries.begin_loop(lambda: self._begin_with_state(position))
-        if is_later_training and self.member.step == self.cursor.steps_before:  # only now do all have its seed
-            self._compare_streams(position)
-        unmark_denormals(self.kept.optimizers)
-        self.files.catch_up()
-        self.late_refusal.watch()
-        state.restore_script_state(self)
-        self.checkpoint_state = None
-        self.status.was_initial_worker |= self.status.is_initial_worker
-        self.status.is_initial_worker = False
-        self.optimizer_hooks.has_stepped = False
-        self.engine.num_shared = len(self.kept.objects)
-        if not self.replayed.has_entered:
-            self.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
-        self.epochs = request.epochs_after(self.cursor.steps_before, self._first_epoch_size)
-        if self.cursor.next_batch is None:
-            per_step = self.older_batches_per_step or request.batches_per_step
-            next_batch = request.batch_after(self.member.step - self.cursor.steps_before, per_step, self.batches.size)
-            self.status.cursor = replace(self.cursor, next_batch=next_batch)
-        self.reports.update_config(self.status.index, self.epochs)
-
-    def end_replay(self) -> None:
-        """End the replay, as this process has the state and is where the others are."""
-        self.replay.end()
-        as_successor.note_joined()
-        if self.is_main and successor.is_successor():
-            write_sandbox.move_to_ends()
-        self.replayed.report()
-
-    def _journal_entry(self, older_values: Any) -> dict[str, Any]:
-        """Return the journal's event for the start of this loop, from which a replay takes its step and seeds.
-
-        `older_values` has the script's variables from a checkpoint of an older format, if any.
-        """
-        return {
-            "index": self.status.index,
-            "epoch": self.request.epoch,
-            "before": self.cursor.steps_before,
-            "step": self.member.step,
-            "seeds": [self.cursor.seed, self.cursor.script_seed],
-            SET_EPOCH_KEY: self.cursor.first_set_epoch,
-            SHARDS_KEY: self.cursor.first_epoch_by_shards,
-            "older": self.replay.encode(older_values),
-        }
-
-    def _begin_with_state(self, position: Position | None) -> None:
-        """Set the state with which the loop begins: a checkpoint's, or in a new loop, the script's own."""
-        is_new_loop = self.status.is_initial_worker or self.workers.loop_index < self.status.index
-        if self.checkpoint_state is not None:
-            self.engine.load_checkpoint(self.checkpoint_state)
-        elif is_new_loop:
-            self._begin_new_loop(position)
-        if self.status.is_initial_worker:
-            self.rechecks.begin_training()
-        self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
-
-    def _begin_new_loop(self, position: Position | None) -> None:
-        """Begin a loop that no worker has been in: at its start, or where the script's own checkpoint has stopped."""
-        member = self.member
-        if self.status.is_initial_worker:
-            choose_denormals(member, Denormals.FLUSH)
-        if self.status.is_initial_worker and position is None:
-            self.kernels.begin_run(has_loaded_scales=self._loaded_scales is not None)
-        last_trained = member.step
-        self.move_to(
-            last_trained, steps_before=last_trained, first_corrected_epoch=0, first_set_epoch=0, first_epoch_by_shards=0
-        )
-        if self.workers.loop_index < self.status.index:
-            self.workers.loop_index = self.status.index
-            self.engine.share_newly_kept()
-        if self.status.is_initial_worker and not self.boundaries.begins_later_training:
-            self._compare_streams(position)
-        if position is not None:
-            self.move_to(position["step"], steps_before=position["before"], seed=position.get("seed", self.cursor.seed))
-            state.adopt_corrections(self, position)
-            self.batches.resume(position)
-        exponents = position.get("exponents") if position is not None else self._loaded_scales
-        if exponents is not None and self.gradients.fits(exponents):
-            self.gradients.resume(exponents)
-        elif self.request.after and self.status.is_initial_worker:
-            self.hints.tell("after", OTHER_DIGITS)
-        self.move_to(member.step + self.request.after)
-        if member.step != last_trained:
-            self.reports.loaded_step = member.step
-
-    def _compare_streams(self, position: Position | None) -> None:
-        """Check that a script that knows its rank has one stream on all workers, unless it resumes. Collective."""
-        if this_worker.knows_rank and position is None and not self.request.after:
-            self.comparison.check_first_batches(self.batches, self.request.first_epoch)
-
     # -- the end -----------------------------------------------------------------------------------------------
 
     def take_back_pass(self) -> None:
@@ -644,7 +423,7 @@ class Loop:
         self.status.is_left = False
         is_resumed_here = self.checkpoint_state is not None and self.workers.loop_index == self.status.index
         if is_at_exit and is_resumed_here and not self.replay.is_on:
-            self._join_loop(None)
+            self.entry.join(None)
         if resumes_script:
             self.replay.resume()
 
@@ -786,36 +565,6 @@ class Loop:
     def _note_noise(self) -> None:
         """Record that a kernel isn't deterministic, so that two computations of a batch may differ."""
         self.gradients.is_noisy = True
-
-    def _reordered_loader(self, epoch: int) -> Any | None:
-        """Return the loader whose order an epoch has by the framework's rules; None if it has the script's own."""
-        reordered = self.kind.reordered
-        return reordered(self.data_seed) if reordered and epoch >= self.cursor.first_corrected_epoch else None
-
-    def _streams_of_ranks(self, epoch: int) -> Sequence[Any]:
-        """Return the part of the stream that each rank reads in an epoch; none if they take turns in all of it."""
-        applies = self.batches.loader is self.kind.loader and epoch >= self.cursor.first_epoch_by_shards
-        return self.kind.streams_of_ranks if applies else ()
-
-    def _dataset_epoch(self, epoch: int) -> int | None:
-        """Return what the data set's `set_epoch` gets for an epoch, or None for no call; see `Batches`.
-
-        In a loop of the script's own, only a stream is told its pass, which the script can't see.
-        """
-        kind = self.kind
-        if self.batches.loader is kind.loader and epoch >= self.cursor.first_set_epoch:
-            return None if kind.dataset_epoch is None else kind.dataset_epoch(epoch)
-        return epoch if self.batches.stream else None
-
-    def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
-        """Return the batches that this worker will need after a position, if the members stay the same."""
-        if self.replay.is_on:
-            return iter(())
-        assignment = self.assignment
-        step = self.member.step + 1
-        return self.epochs.upcoming_batches(
-            step, position, assignment.missing, assignment.even_share, self.rechecks.batches_in
-        )
 
 
 def _frame_of_script(frames: Iterator[FrameType]) -> FrameType | None:

@@ -205,7 +205,7 @@ class RankCatchUp:
         self._operand = None
         if event is not None:
             return False
-        self._loop.end_replay()
+        self._loop.entry.end_replay()
         return True
 
     def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
