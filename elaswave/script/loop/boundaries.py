@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, note_finished
@@ -46,6 +46,22 @@ class BetweenTrainings:
     changes: Changes
     known_workers: KnownWorkers
     ready_signals: dict[str, PendingMessage]
+
+
+class BoundaryReport(NamedTuple):
+    """What a worker tells the others at a boundary. After the exchange, each field has the values of all workers."""
+
+    is_hurried: Any
+    are_new_members_ready: Any
+    is_inspection_due: Any
+    awaits_main: Any
+    lacks_values: Any
+    rank_variables: Any
+    sharded_variables: Any
+    has_evaluated: Any
+    main_values: Any
+    is_takeover_unsettled: Any
+    steering_finding: Any
 
 
 class Boundaries:
@@ -238,57 +254,56 @@ class Boundaries:
                 snapshots.point is None or not loop.epochs.steps_before < self._member.step < loop.epochs.last_step
             )
             own_note = snapshots.offer(Meeting.BETWEEN_STEPS, may_read=may_read)
-        has_own_values = (
-            self._status.is_between_steps and not loop.status.is_recomputing
-        )  # they are put forward behind that step
+        # In a repeated step, the variables are put forward behind that step.
+        has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
         needs_ranks = awaits_main or loop.ranks.sharded.size or loop.ranks.takeover.awaits_ranks
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
         are_ready = not is_hurried and loop.admission.are_all_ready()
-        own_report = [
-            is_hurried,
-            are_ready,
-            loop.inspector.is_due(),
-            awaits_main,
-            loop.admission.lacks_values,
-            own_note,
-            loop.ranks.sharded.report() if has_own_values else None,
-            snapshots is not None and loop.ranks.has_evaluated,
-            loop.status.main_id == workers.own_id and changed_values,
-            loop.ranks.takeover.report(),
-            loop.ranks.steering.finding,
-        ]
-        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
-        hurried, ready, due, awaiting, lacking, notes, of_sharded, evaluated, values, unsettled, findings = zip(
-            *reports, strict=True
+        own_report = BoundaryReport(
+            is_hurried=is_hurried,
+            are_new_members_ready=are_ready,
+            is_inspection_due=loop.inspector.is_due(),
+            awaits_main=awaits_main,
+            lacks_values=loop.admission.lacks_values,
+            rank_variables=own_note,
+            sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
+            has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
+            main_values=loop.status.main_id == workers.own_id and changed_values,
+            is_takeover_unsettled=loop.ranks.takeover.report(),
+            steering_finding=loop.ranks.steering.finding,
         )
-        is_safe_point = snapshots is not None and snapshots.settle_meeting(notes)
-        self._awaits_main = any(awaiting)
-        loop.ranks.steering.learn(findings)
-        values_of_main = values[workers.ids.index(loop.status.main_id)]
+        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
+        of_all = BoundaryReport._make(zip(*reports, strict=True))
+        is_safe_point = snapshots is not None and snapshots.settle_meeting(of_all.rank_variables)
+        self._awaits_main = any(of_all.awaits_main)
+        loop.ranks.steering.learn(of_all.steering_finding)
+        values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
-        if any(lacking):
-            loop.admission.pass_values(lacking)
+        if any(of_all.lacks_values):
+            loop.admission.pass_values(of_all.lacks_values)
             loop.admission.lacks_values = False
         if has_own_values:
-            loop.ranks.sharded.review(of_sharded)
-        if any(unsettled):
+            loop.ranks.sharded.review(of_all.sharded_variables)
+        if is_unsettled := any(of_all.is_takeover_unsettled):
             loop.ranks.takeover.settle()
-        loop.rechecks.is_hurried = any(hurried)
-        if any(hurried):
+        loop.rechecks.is_hurried = any(of_all.is_hurried)
+        if loop.rechecks.is_hurried:
             self._member.agreed_epoch = self._member.entered_epoch
-        must_inspect = any(due) or (all(ready) and self._has_new_members)  # they skip up to here
-        self._had_news = must_inspect or bool(values_of_main) or any(evaluated) or any(unsettled)
+        are_all_ready = all(of_all.are_new_members_ready)
+        # New members skip the steps up to this inspection.
+        must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
+        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or is_unsettled
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
-        if any(evaluated):
+        if any(of_all.has_evaluated):
             loop.comparison.follow_evaluation()
         if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
             snapshots.settle_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
             loop.inspector.inspect()
-        return all(ready)
+        return are_all_ready
 
     @property
     def _has_new_members(self) -> bool:
