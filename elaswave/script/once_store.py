@@ -19,7 +19,7 @@ import torch
 
 from elaswave.base.device import copy_to_device
 from elaswave.base.files import write_file
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices
 from elaswave.errors import ConfigError
 from elaswave.state import states
 
@@ -92,7 +92,7 @@ class OnceStore:
     def __init__(self, run_folder: Path | None) -> None:
         self._folder = run_folder and run_folder / FOLDER
         self._unwritten: dict[tuple[Span, str], bytes] = {}
-        self._has_warned = False
+        self._notices = Notices()
 
     def get(
         self, name: str, span: Span, step: int, work: Callable[[], Any], device: torch.device, saved: Path | None = None
@@ -154,9 +154,7 @@ class OnceStore:
 
     def _warn(self, text: str) -> None:
         """Log a warning, unless this store has logged one before."""
-        if not self._has_warned:
-            self._has_warned = True
-            worker_log.warning(text)
+        self._notices.tell("storage", text)
 
     def _spans(self) -> dict[Span, Path]:
         """Return the folders of kept results that exist on disk, by the range of steps that needs them."""

@@ -76,9 +76,8 @@ class BatchCollectives:
         self._has_guessed_wrong = False  # in any pass
         self._is_repeated = False
         self._has_results = False  # the knowledge is of this step, and of all its rounds
-        self._has_worked = False
-        self._has_worked_in_round = False
         self._num_pauses = 0  # for hooks, in the present pass
+        self._pauses_before_work: int | None = None  # that number when the pass's latest batch began its work
         self._has_passed = False
         self._failed_at = -1  # the number of agreements
 
@@ -112,7 +111,6 @@ class BatchCollectives:
         interrupted = self._batch
         self._batch = OpenBatch(number, is_own=False, is_between_rounds=True)
         self._num_pauses += 1
-        self._has_worked_in_round = False
         try:
             yield
         finally:
@@ -128,10 +126,9 @@ class BatchCollectives:
             return
         self._batch.has_begun = True
         may_guess = self._are_of_script or not self._has_passed
-        if may_guess and not (self._has_worked or self._loop.ranks.are_real):
+        if may_guess and self._pauses_before_work is None and not self._loop.ranks.are_real:
             self._loop.script.snapshot_before_pass()
-        self._has_worked = True
-        self._has_worked_in_round = True
+        self._pauses_before_work = self._num_pauses
 
     @property
     def only_gathers_values(self) -> bool:
@@ -180,8 +177,7 @@ class BatchCollectives:
         self._doubt_results()
         self._is_repeated = False
         self._has_results = False
-        self._has_worked = False
-        self._has_worked_in_round = False
+        self._pauses_before_work = None
         self._num_pauses = 0
         self._has_passed = True
         self._loop.script.forget_pass()
@@ -205,7 +201,8 @@ class BatchCollectives:
     def note_script_call(self, call: str) -> None:
         """Record that the script's own code has called a collective in a batch, and so may keep its result."""
         self._has_script_called = True
-        self._stored_ranks.has_gathered |= "gather" in call.partition(" ")[0]
+        if "gather" in call.partition(" ")[0]:
+            self._stored_ranks.note_gather()
 
     def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
         """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
@@ -274,7 +271,8 @@ class BatchCollectives:
             return batch.has_begun and batch.number // size < num_batches // size
         if batch.has_begun:
             return True
-        is_shown = not loop.script.will_put_back if loop.script.visible_every else not self._has_worked_in_round
+        has_worked_in_round = self._pauses_before_work == self._num_pauses
+        is_shown = not loop.script.will_put_back if loop.script.visible_every else not has_worked_in_round
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:

@@ -20,7 +20,6 @@ class RankGradients:
         self._sums: dict[int, torch.Tensor] = {}  # by index of the parameter
         self.has_begun = False
         self.weight = 0.0
-        self._is_set_aside = False
         self._versions: dict[int, int] | None = None  # while the script has the gradients
 
     def factor_for(self, weight: float) -> float:
@@ -32,13 +31,12 @@ class RankGradients:
         """Move the gradients out of `.grad`, until `put_back`."""
         self.has_begun = True
         self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
-        self._is_set_aside = True
         for parameter in self._parameters:
             parameter.grad = None
 
     def show(self) -> None:
         """Give the script the gradients in `.grad`, if their rank has a further batch, until `take_back`."""
-        if self._is_set_aside:
+        if self.has_begun:
             self._versions = {index: gradient._version for index, gradient in self._sums.items()}
             for index, gradient in self._sums.items():
                 self._parameters[index].grad = gradient

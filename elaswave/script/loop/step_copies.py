@@ -5,6 +5,7 @@ they are made only once a rank has computed a value of its own between `backward
 """
 
 from collections.abc import Iterable, Sequence
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -36,21 +37,27 @@ class Copies(NamedTuple):
     tensors: Sequence[torch.Tensor] = ()
 
 
+class Use(Enum):
+    """How far a replacement has come with a survivor's copies."""
+
+    NONE = auto()
+    TAKEN = auto()  # the script's `backward` has not returned yet
+    IN_PLACE = auto()  # the parameters have got them
+
+
 class StepCopies:
     """Copies gradients and weights after each backward pass, and gives them to the script of a replacement.
 
     Attributes:
         are_wanted: copies are to be made also if they are large.
-        are_in_use: this process is a replacement that uses the copies, and has not joined yet.
     """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self.are_wanted = False
-        self.are_in_use = False
+        self._use = Use.NONE
         self._copies = Copies()
         self._granted_bytes: int | None = None
-        self._is_at_safe_point = False
         self._updated = dict[torch.Tensor, torch.Tensor]()  # the survivors' weights, until the script's update
 
     def learn(self, are_wanted: Sequence[bool]) -> None:
@@ -66,8 +73,8 @@ class StepCopies:
         This is called when the script gets the gradients of all ranks.
         """
         loop = self._loop
-        if self._is_at_safe_point:
-            self._is_at_safe_point = False
+        if self._use is Use.TAKEN:
+            self._use = Use.IN_PLACE
             self._put_in_place()
         elif loop.ranks.are_several and not loop.replay.is_on and (point := loop.ranks.snapshots.point) is not None:
             self._copy(point.serial)
@@ -103,13 +110,17 @@ class StepCopies:
 
     # -- in a replacement --------------------------------------------------------------------------------------
 
+    @property
+    def are_in_use(self) -> bool:
+        """Whether this process is a replacement that uses the copies, and has not joined yet."""
+        return self._use is not Use.NONE
+
     def take(self, copies: Sequence[Any] | None, step: int) -> None:
         """Take a survivor's copies of a step's gradients and weights, in a replacement within the script's `backward`.
 
         `copies` is what `of_safe_point` has returned; if it is None, warn that this worker has only newer values.
         """
-        self.are_in_use = copies is not None
-        self._is_at_safe_point = self.are_in_use
+        self._use = Use.NONE if copies is None else Use.TAKEN
         self._copies = Copies(*copies or ())
         if copies is None:
             worker_log.warning(NEWER_STATE.format(rank=self._loop.ranks.own, step=step))
@@ -141,8 +152,7 @@ class StepCopies:
 
     def end_use(self) -> None:
         """Stop giving the script the copied gradients and weights, as this replacement's catch-up is over."""
-        self.are_in_use = False
-        self._is_at_safe_point = False
+        self._use = Use.NONE
         self._updated = {}
 
 

@@ -4,6 +4,7 @@ Such a model finds its own part of the result by that number. A survivor would u
 """
 
 from collections.abc import Sequence
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from elaswave.base.log import worker_log
@@ -20,17 +21,27 @@ STORED_RANK = (
 )
 
 
+class _Comparison(Enum):
+    NOT_NEEDED = auto()
+    DUE = auto()
+    DONE = auto()
+
+
 class StoredRanks:
     """Compares the models' integers with the workers' ranks, once, in the first pass in which the script gathers."""
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.has_gathered = False
-        self._is_done = False
+        self._comparison = _Comparison.NOT_NEEDED
+
+    def note_gather(self) -> None:
+        """Record that the script has gathered from all ranks in a batch, which makes the comparison due."""
+        if self._comparison is _Comparison.NOT_NEEDED:
+            self._comparison = _Comparison.DUE
 
     def report(self) -> list[str] | None:
         """Return the attributes of the kept modules that equal this worker's rank, if the comparison is due."""
-        if self._is_done or not self.has_gathered:
+        if self._comparison is not _Comparison.DUE:
             return None
         rank = self._loop.assignment.turn
         return [
@@ -46,7 +57,8 @@ class StoredRanks:
 
         It needn't if survivors wait for a replacement, as in a script's own loop.
         """
-        self._is_done = self.has_gathered
+        if self._comparison is _Comparison.DUE:
+            self._comparison = _Comparison.DONE
         if len(reports) < 2 or not all(reports):
             return
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):

@@ -99,7 +99,6 @@ class Replay:
         was_resumed: this worker has read the checkpoint that its training resumes from, or has got all of it.
         is_resuming: this worker replays the steps before that checkpoint, or has not committed a step since.
         has_inherited: the journal has lines of the run that wrote the checkpoint.
-        mode: the mode of this process's replay; chosen when it gets its first lines.
         num_skipped: the number of steps that its replay has skipped.
         once_samples: by key, the samples of `step.once` results in all lines that were written or read, also in lines
             that were passed over.
@@ -121,9 +120,8 @@ class Replay:
         self.was_resumed = False
         self.is_resuming = False
         self.has_inherited = False
-        self.mode = Mode.FEW
         self.num_skipped = 0
-        self._has_mode = False
+        self._chosen_mode: Mode | None = None
         self._must_read_line = False  # also if a skip covers it
         self._new_events: list[ReplayEvent] = []  # of the line that is being made
         self._events: deque[ReplayEvent] = deque()  # of the line that is being replayed
@@ -387,11 +385,15 @@ class Replay:
 
     # -- from other processes, and for them ----------------------------------------------------------------------
 
+    @property
+    def mode(self) -> Mode:
+        """Which steps this process's replay runs."""
+        return Mode.FEW if self._chosen_mode is None else self._chosen_mode
+
     def _choose_mode(self) -> None:
         """Decide which steps this process's replay runs, once, when it gets its first lines."""
-        if not self._has_mode:
-            self._has_mode = True
-            self.mode = modes.mode_for(self._setting, is_resuming=self.is_resuming)
+        if self._chosen_mode is None:
+            self._chosen_mode = modes.mode_for(self._setting, is_resuming=self.is_resuming)
 
     def receive(self, first_line: int, excerpt: Excerpt, *, is_resuming: bool = False) -> None:
         """Take the lines of another worker; `is_resuming`: they are those of the checkpoint that it resumes from."""
