@@ -21,7 +21,7 @@ LOUD = 1e4  # factor of gradients that would show in the updates of other parame
 TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 
 
-class _Obstacle(Exception):
+class _HiddenState(Exception):
     """A trial has observed a reason why the optimizer's state can't be divided."""
 
 
@@ -122,7 +122,7 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
         vars(trial).update(attributes)
         _run_steps(trial, lambda: [*chain(*map(drawn, likes))])
         if changed := [name for name, value in attributes.items() if vars(trial)[name] != value]:
-            raise _Obstacle(f"its steps change the attribute {changed[0]!r}, which is not in its state_dict()")
+            raise _HiddenState(f"its steps change the attribute {changed[0]!r}, which is not in its state_dict()")
         weights = [[of_kind[number].detach() for of_kind in parameters.values()] for number in range(len(seeds))]
         return weights, _shared_values(trial)
 
@@ -141,7 +141,7 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
 
 def _describe(error: Exception) -> str:
     """Return the error of a failed trial as the reason why the optimizer's state can't be divided."""
-    if isinstance(error, _Obstacle):
+    if isinstance(error, _HiddenState):
         return str(error)
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"a trial on small parameters raised {type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"

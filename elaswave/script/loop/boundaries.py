@@ -355,9 +355,9 @@ class Boundaries:
             if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
-            if obstacle := loop.ranks.steering.why_unshrinkable:
+            if why_unshrinkable := loop.ranks.steering.why_unshrinkable:
                 loop.ranks.takeover.collect()
-                loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {obstacle}")
+                loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
             if (goes_on or loop.ranks.takeover.awaits_ranks) and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))

@@ -448,20 +448,20 @@ class Ranks:
         """
         loop = self._loop
         lacking = f"the job lacks {ranks}, as {why}"
-        own_obstacle = str(self.why_unshrinkable or "") if loop.status.is_computing else ""
+        why_unshrinkable = str(self.why_unshrinkable or "") if loop.status.is_computing else ""
         if loop.status.is_computing or not (is_stopped or loop.status.is_ending):
-            own_obstacle = own_obstacle or self.steering.finding
-        obstacles = loop.workers.gather(
-            "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else own_obstacle
+            why_unshrinkable = why_unshrinkable or self.steering.finding
+        reasons_to_end = loop.workers.gather(
+            "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else why_unshrinkable
         )
         self.snapshots.collect(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.status.is_computing and (any(obstacles) or loop.collectives.size):
+        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.size):
             self._stop()
-        if any(obstacles):
-            self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, obstacles))}")
+        if any(reasons_to_end):
+            self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, reasons_to_end))}")
         self._why_imitated = lacking
         if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.why_unshrinkable):
             worker_log.warning(IMITATED.format(ranks=ranks, why=why))

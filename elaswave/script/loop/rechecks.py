@@ -276,27 +276,27 @@ class Rechecks:
         finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
         return self._rule_on(finding, chance=1.0)
 
-    def doubts_processor(self, failed_proofs: Sequence[int | None]) -> bool:
+    def doubts_processor(self, failed_checks: Sequence[int | None]) -> bool:
         """Return whether a failed determinism check points to a faulty processor, rather than to the script.
 
         All workers then compute that batch in an inquiry, and the script isn't refused.
 
-        `failed_proofs` has, for each worker, the number of a batch that has failed the determinism check, or None.
+        `failed_checks` has, for each worker, the number of a batch that has failed the determinism check, or None.
         Only one worker may have one: state that a script carries, or a kernel, would hit several.
         """
-        return sum(number is not None for number in failed_proofs) == 1 and self.reviews_determinism
+        return sum(number is not None for number in failed_checks) == 1 and self.reviews_determinism
 
-    def review_determinism(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
+    def review_determinism(self, failed_checks: Sequence[int | None]) -> Ruling | None:
         """Return a ruling that lets all workers compute a batch whose determinism check has failed on just one of them.
 
-        Returns None unless `doubts_processor` holds, which also explains `failed_proofs`.
+        Returns None unless `doubts_processor` holds, which also explains `failed_checks`.
         """
-        if not self.doubts_processor(failed_proofs):
+        if not self.doubts_processor(failed_checks):
             return None
         workers = self._loop.workers
-        self._disputed_results = () if failed_proofs[workers.group.rank] is None else (UNREPEATED,)
+        self._disputed_results = () if failed_checks[workers.group.rank] is None else (UNREPEATED,)
         self._disputing_ids = workers.ids
-        return self.referee.set_inquiry(workers, max(number or 0 for number in failed_proofs))
+        return self.referee.set_inquiry(workers, max(number or 0 for number in failed_checks))
 
     def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
         """Compare the digests of repeated batches, and return a ruling if they differ or an inquiry is open.
@@ -381,7 +381,7 @@ class Rechecks:
         if missed:
             self.referee.note_newcomers(missed, self._step + 1)
 
-    # -- rows of a sharded model that several workers step -------------------------------------------------------
+    # -- shards of a model that several workers step -------------------------------------------------------------
 
     @property
     def checks_updates(self) -> bool:

@@ -109,7 +109,7 @@ class Reduction:
             "statistics_moved": loop.buffers.has_moved,
             "of_first_batch": bool(loop.buffers.of_first_batch.buffers),
             "state": loop.comparison.report(),
-            "failed_proof": self._pass.repeated_batch if loop.gradients.has_failed_determinism_check else None,
+            "failed_check": self._pass.repeated_batch if loop.gradients.has_failed_determinism_check else None,
             "is_noisy": loop.gradients.is_noisy,
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
@@ -129,10 +129,10 @@ class Reduction:
         )
         if capture is not None:
             loop.ranks.snapshots.receive([report["variables"] for report in reports])
-        if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
+        if not loop.rechecks.doubts_processor([report["failed_check"] for report in reports]):
             is_known = any(report["is_noisy"] for report in reports)
             if loop.member.device != CPU and (
-                is_known or any(report["failed_proof"] is not None for report in reports)
+                is_known or any(report["failed_check"] is not None for report in reports)
             ):
                 self._tolerate_noise(is_news=not is_known)
             loop.gradients.refuse_if_nondeterministic()  # only now, as a failed exchange leaves worthless gradients
@@ -173,7 +173,7 @@ class Reduction:
             if not (loop.ranks.are_own and loop.ranks.why_unshrinkable):  # such a loop can't repeat its batches
                 self._pass.begin_anew(sums)
             return True
-        if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_proof"] for report in reports])):
+        if self._is_overruled(sums, loop.rechecks.review_determinism([report["failed_check"] for report in reports])):
             return True
         of_collectives = [report["collectives"] for report in reports]
         if (knowledge := loop.collectives.review(of_collectives)) is not None:
