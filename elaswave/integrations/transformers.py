@@ -329,7 +329,6 @@ class Elastic(_AnyTrainer):
             held=(self, self.model, *self.callback_handler.callbacks),
             replays_batches=False,
             runs_ahead=type(self.__computation) is TrainerSteps,  # rollouts are made for several steps
-            ranks_in_round=self.__computation.ranks,
         )
         position = self.__scales.position
         if self.args.ignore_data_skip and self.state.global_step:

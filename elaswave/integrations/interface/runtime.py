@@ -79,7 +79,6 @@ class Runtime:
         steps_by_closure: bool = False,
         replays_batches: bool = True,
         runs_ahead: bool = False,
-        ranks_in_round: int = 0,
     ) -> None:
         """Declare that the next loop is a framework's, and that the job keeps all of that framework's state.
 
@@ -93,13 +92,11 @@ class Runtime:
             steps_by_closure: whether the optimizer's step computes the batches, through a closure.
             replays_batches: whether a replayed step needs its batches.
             runs_ahead: whether the step before an interrupted one may be offered again, too; see docs/sharded.md.
-            ranks_in_round: the number of ranks with different batches, if steps may `pause_between_rounds`.
         """
         loop = self._loop
         loop.kind = kind
         loop.corrections = corrections
         loop.after_handover = after_handover
-        loop.assignment.ranks_in_round = ranks_in_round
         loop.may_run_ahead &= runs_ahead
         loop.script.note_held([*filter(class_of_script, held)])
         loop.inspector.follow_framework(structure)

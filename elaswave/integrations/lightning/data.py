@@ -118,12 +118,12 @@ class Epoch:
             validates=validates,
         )
 
-    def loop_kind(self, *, loads_by_rank: bool) -> LoopKind:
+    def loop_kind(self, data_ranks: int, *, loads_by_rank: bool) -> LoopKind:
         """Return the description of Lightning's loop over this data."""
         return LoopKind(
             driver=Driver.FRAMEWORK,
             world_size=self._workers,
-            data_ranks=self._workers,
+            data_ranks=data_ranks,
             loader=self._loader,
             # Lightning leaves that to the script's hooks, which can't tell where a pass over a stream begins here
             dataset_epoch=(lambda epoch: epoch) if self.is_stream else None,

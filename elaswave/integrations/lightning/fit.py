@@ -159,14 +159,13 @@ class Fit:
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
         self._runtime.follow_framework(
-            loader.epoch.loop_kind(loads_by_rank=self._strategy.loader_hook is not None),
+            loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None),
             loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=partial(self._after_handover, progress),
             held=(self._trainer.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
             runs_ahead=True,
-            ranks_in_round=self._strategy.workers,
         )
         self._loader = loader
         loader.begin(steps, progress)

@@ -27,10 +27,8 @@ class BatchAssignment:
         batches_at_once: the number of different batches that such a group computes together.
         pieces: the number of pieces into which the group cuts the sequences of a batch; each has its own weight and
             logged numbers.
-        ranks_in_round: the number of batches between two calls of a framework's hooks; 0 if it has no such hooks.
     """
 
-    ranks_in_round = 0
     partners = 1
     batches_at_once = 1
     pieces = 1

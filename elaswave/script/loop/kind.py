@@ -49,6 +49,11 @@ class LoopKind:
     loads_by_rank: bool = False
     batches_by_substep: bool = False
 
+    @property
+    def ranks_in_round(self) -> int:
+        """The number of batches between two calls of a framework's hooks; 0 if no framework drives the loop."""
+        return self.data_ranks if self.driver is Driver.FRAMEWORK else 0
+
     def for_loader(self, loader: Any) -> "LoopKind":
         """Return the kind of a loop over a loader: this one for the adapter's loader, and else that of `job.steps`."""
         return self if loader is self.loader else LoopKind()

@@ -62,7 +62,7 @@ class Ranks:
     """Maps the script's ranks to workers, and makes the survivors wait for a missing rank or give it up.
 
     Attributes:
-        size: the world size of the script; 0 in a loop whose batches belong to no ranks.
+        size: `LoopKind.data_ranks` in an unsharded loop over a prepared loader; 0 in any other loop.
         why_unshrinkable: why the script's loop can't compute the batches of other ranks; None if it can.
         has_evaluated: the ranks have each evaluated their share since the last step began.
         owes_checkpoint: a checkpoint was due while a rank was missing.

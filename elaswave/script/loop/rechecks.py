@@ -102,7 +102,7 @@ class Rechecks:
         if (of_newcomers := self._checks_of_newcomers(step, num_batches)) is not None:
             return of_newcomers
         # Only the first batch of a rank has gradients of its own, and depends on no hook between batches.
-        if not (size := ranks.size or min(self._loop.assignment.ranks_in_round, self._num_teams)):
+        if not (size := ranks.size or min(self._loop.kind.ranks_in_round, self._num_teams)):
             return checks
         return replace(checks, batches=tuple(number and number % size for number in checks.batches))
 
@@ -122,7 +122,7 @@ class Rechecks:
         first = ids.index(loop.workers.own_id) - loop.assignment.turn
         newcomers = docket.newcomers_in(step)
         new_turns = {(index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers}
-        num_owners = min(len(ids), num_batches, loop.ranks.size or loop.assignment.ranks_in_round or num_batches)
+        num_owners = min(len(ids), num_batches, loop.ranks.size or loop.kind.ranks_in_round or num_batches)
         if new_turns >= {*range(num_owners)} or (len(new_turns) > 1 and not loop.engine.computes_alone):
             return None
         return checks_of_newcomers(new_turns, num_owners, len(ids))

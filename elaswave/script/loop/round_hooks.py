@@ -54,7 +54,7 @@ class RoundHooks:
         self._has_hooks = has_hooks
         self._shows_gradients = shows_gradients
         self._is_round_open = not opens_rounds
-        self._size = loop.assignment.ranks_in_round
+        self._size = loop.kind.ranks_in_round
         self._last_round = math.ceil(len(step.batches) / self._size) - 1
         self._timeline = Timeline()
         # A single round has no late batches. Rare snapshots are enough to tell the hooks' changes from the batches'.
