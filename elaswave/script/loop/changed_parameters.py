@@ -1,6 +1,7 @@
 """Parameters that forward() changes, as it does buffers: renormalised embeddings, and teachers."""
 
 from collections.abc import Iterable, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import torch
@@ -60,6 +61,14 @@ optimizer's state, which does not exist in the first step.
 """
 
 
+class _Motion(Enum):
+    """Whether forward() changes the untrained parameters."""
+
+    UNKNOWN = auto()  # no batch has shown it yet
+    STILL = auto()
+    MOVING = auto()
+
+
 class ForwardUpdatedParameters:
     """Parameters that forward() changes though no optimizer trains them, such as a teacher that follows its student.
 
@@ -80,7 +89,7 @@ class ForwardUpdatedParameters:
         self._copies_fit = sum(parameter.nbytes for parameter in self._names) <= UNTRAINED_RATIO_MAX * sum(
             parameter.nbytes for parameter in left_out
         )
-        self._are_moving: bool | None = None if self._copies_fit else False
+        self._motion = _Motion.UNKNOWN if self._copies_fit else _Motion.STILL
         self._start_values: list[torch.Tensor] = []
         self.begin()
 
@@ -99,7 +108,7 @@ class ForwardUpdatedParameters:
         """Record the parameters' present values, which `end_batch` restores after each batch of the pass."""
         if self._start_values:
             torch._foreach_copy_(self._start_values, [parameter.detach() for parameter in self._names])
-        elif self._are_moving is not False:
+        elif self._motion is not _Motion.STILL:
             self._start_values = [parameter.detach().clone() for parameter in self._names]
         self._marks_before = self._write_marks()
 
@@ -110,21 +119,21 @@ class ForwardUpdatedParameters:
         copy.
         """
         marks = self._write_marks()
-        if self._are_moving is False:
+        if self._motion is _Motion.STILL:
             for name, mark, before in zip(self._names.values(), marks, self._marks_before, strict=True):
                 if mark != before:
                     raise self._refuse(name)
             return
         if (
-            self._are_moving is None
+            self._motion is _Motion.UNKNOWN
             and marks == self._marks_before
             and all(map(torch.equal, self._names, self._start_values))
         ):
             if number is not None:  # others may be computed by a model in eval() mode
-                self._are_moving = False
+                self._motion = _Motion.STILL
                 self._start_values = []
             return
-        self._are_moving = True
+        self._motion = _Motion.MOVING
         if number == 0:
             self.of_first_batch = [parameter.detach().clone() for parameter in self._names]
         self._set(self._start_values)
@@ -143,5 +152,5 @@ class ForwardUpdatedParameters:
     def commit(self, first: Sequence[torch.Tensor]) -> None:
         """Set the parameters to their values after the step's first batch, if there are such values."""
         if first:
-            self._are_moving = True
+            self._motion = _Motion.MOVING
             self._set(first)

@@ -6,6 +6,7 @@ with the reports of the pass, so nothing of a step counts before they have been 
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from enum import Enum, auto
 from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -33,6 +34,14 @@ class Recheck(NamedTuple):
     log: OperationLog | None = None
 
 
+class _CheckBySums(Enum):
+    """The state of a new worker's check by the sums of an interrupted pass; see `Rechecks.rely_on_sums`."""
+
+    UNUSED = auto()
+    UNCONFIRMED = auto()
+    CONFIRMED = auto()
+
+
 class Rechecks:
     """Decides which batches of others this worker computes again, and compares all workers' results.
 
@@ -54,7 +63,7 @@ class Rechecks:
         self.checker: int | None = None
         self.is_hurried = False
         self._checks = NO_CHECKS
-        self._are_sums_same: bool | None = None  # None unless the pass relies on that
+        self._by_sums = _CheckBySums.UNUSED
         self._step = 0  # of the last pass
         self._num_batches = 1
         self._results: dict[int, list[Digests]] = {}  # by batch
@@ -183,7 +192,7 @@ class Rechecks:
         self._num_batches = num_batches
         self._checks = self._checks_of(step, num_batches)
         self.checker = None
-        self._are_sums_same = None
+        self._by_sums = _CheckBySums.UNUSED
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
             self._log = OperationLog(self.place_in_script)
@@ -203,10 +212,10 @@ class Rechecks:
         self._checks = replace(self._checks, batches=())
         self.pending = []
         self.checker = None
-        self._are_sums_same = False
+        self._by_sums = _CheckBySums.UNCONFIRMED
 
     def confirm_sums(self) -> None:
-        self._are_sums_same = True
+        self._by_sums = _CheckBySums.CONFIRMED
 
     def place_in_script(self) -> str:
         return _place_in_script(self._loop.script.frames())
@@ -306,7 +315,7 @@ class Rechecks:
         """
         loop = self._loop
         referee = self.referee
-        if self._are_sums_same is False:
+        if self._by_sums is _CheckBySums.UNCONFIRMED:
             return referee.force_checks(loop.workers, self._step)
         if referee.docket.inquiry is None and (referee.docket.is_stopped or not any(reports)):
             return None
@@ -367,7 +376,7 @@ class Rechecks:
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
         """Count the compared batches of a pass that all have agreed on, and postpone the checks that it has missed."""
-        self.num_compared += bool(self._are_sums_same)
+        self.num_compared += self._by_sums is _CheckBySums.CONFIRMED
         if any(reports):
             self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
             self._postpone_missed_checks(reports)
