@@ -17,7 +17,7 @@ from elaswave.base.background_writes import background
 from elaswave.base.clock import SYSTEM, Clock, Deadline
 from elaswave.base.files import write_file
 from elaswave.base.formatting import duration
-from elaswave.base.log import log
+from elaswave.base.log import Notices, log
 from elaswave.config import Elasticity
 from elaswave.launch import mailbox, spot
 from elaswave.launch.mailbox import Mailbox, Topic
@@ -86,7 +86,7 @@ class StopEstimate:
         self._steps_s = deque([0.0] * STEPS_COMPARED, maxlen=STEPS_COMPARED)
         self._checkpoint_s = 0.0
         self._granted_s = stop_timeout_s(settings, None)  # the stop timeout that the launchers know of
-        self._has_warned = False
+        self._notices = Notices(log)
 
     @property
     def timeout_s(self) -> float:
@@ -104,12 +104,12 @@ class StopEstimate:
         step_s = min(self._steps_s)
         self._request(RESERVE * (step_s + seconds))
         allowed_s = notice_s(self._settings)
-        if 0 < allowed_s < step_s + seconds and not self._has_warned:
-            self._has_warned = True
-            log.warning(
+        if 0 < allowed_s < step_s + seconds:
+            self._notices.tell(
+                "slow stop",
                 f"warning: a stop may not be saved in time: a step takes {duration(step_s)} and the last checkpoint "
                 f"took {duration(seconds)}, but the scheduler gives {allowed_s:g} s of notice (elasticity.notice_s). "
-                "Ask it for more, or use faster storage; otherwise the job resumes from a periodic checkpoint"
+                "Ask it for more, or use faster storage; otherwise the job resumes from a periodic checkpoint",
             )
 
     def begin_saving(self) -> None:

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.log import log
+from elaswave.base.log import Notices, log
 from elaswave.core.member import Member
 from elaswave.engines.sharded.fsdp.dtensors import own_rows, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import all_dtensors, is_watched, memory_of, point_to, watch_use
@@ -108,7 +108,7 @@ class UnkeptTensors:
     def __init__(self, kept: "ShardedKept", is_in_step: Callable[[], bool]) -> None:
         self._kept = kept
         self._is_in_step = is_in_step
-        self._has_warned = False
+        self._notices = Notices(log)
 
     def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the sharded tensors that share no memory with the `state`, the kept objects or their gradients.
@@ -135,9 +135,8 @@ class UnkeptTensors:
         """Raise NotElastic (if it `refuses`) or warn once, as a step has used a sharded tensor that isn't kept."""
         if self._is_in_step() and refuses:
             _refuse_unkept(shape)
-        if self._is_in_step() and not self._has_warned and self._kept.rank == 0:
-            self._has_warned = True
-            log.warning(f"a tensor of shape {shape} {with_remedy(*NOT_KEPT)}")
+        if self._is_in_step() and self._kept.rank == 0:
+            self._notices.tell("not kept", f"a tensor of shape {shape} {with_remedy(*NOT_KEPT)}")
 
     def aliases(self, state: Sequence[torch.Tensor]) -> Aliases:
         """Return all sharded tensors, each with the number of the parameter or `state` tensor that it aliases, if any.

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.log import log
+from elaswave.base.log import Notices, log
 from elaswave.base.patches import Patch
 from elaswave.launch import launch_settings
 from elaswave.launch.restarts.board import Board, Save
@@ -41,7 +41,7 @@ class Saver:
         self._watch = watch
         self._pid = os.getpid()
         self._running: list[Save] = []  # threads and signal handlers may save at the same time
-        self._has_warned = False
+        self._notices = Notices(log)
 
     def install(self) -> None:
         """Replace `torch.save` by a version that leaves no cut file, for as long as the script is not elastic."""
@@ -85,9 +85,11 @@ class Saver:
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):  # writing in place might destroy the file
                     raise
-                if target.exists() and not self._has_warned:
-                    self._has_warned = True
-                    log.warning(f"{path} is overwritten in place, as no file can be made beside it: {error.strerror}")
+                if target.exists():
+                    self._notices.tell(
+                        "in place",
+                        f"{path} is overwritten in place, as no file can be made beside it: {error.strerror}",
+                    )
                 return False
             try:
                 write(str(staged))
