@@ -25,6 +25,7 @@ from transformers.utils.logging import set_verbosity
 
 from elaswave.base.internals import TRAINER_INTERNALS
 from elaswave.errors import NotElastic
+from elaswave.integrations import training_arguments
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.framework_seed import seed_of_job
 from elaswave.integrations.interface.launched import role, world
@@ -104,7 +105,7 @@ class Elastic(_AnyTrainer):
         rollouts.prepare_construction(self, args)
         role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
-        with replaced(args, fsdp=None):
+        with replaced(args, fsdp=training_arguments.fsdp_when_off):
             super().__init__(model, args, *rest, **more)
         self.__fsdp: FsdpState | None = None
         if self.__sharding is not None and self.__sharding.is_fsdp2:
