@@ -23,7 +23,7 @@ def test_the_elastic_script_learns_what_the_ddp_script_does(job: TrainJob, tmp_p
         assert text.count("batch_size=32") == 1
         (tmp_path / name).write_text(text.replace("batch_size=32", "batch_size=256"))
     options = ["--standalone", "--nproc-per-node=2", "--start-method=fork", "--run-path"]
-    plain = warm.run([warm.TORCHRUN, *options, str(tmp_path / "ddp.py")], timeout_s=150)
+    plain = warm.run([warm.TORCHRUN_FRAMEWORKS, *options, str(tmp_path / "ddp.py")], timeout_s=150)
     assert plain.returncode == 0, plain.stderr
     expected = losses(plain.stdout)
     assert len(expected) == 20
