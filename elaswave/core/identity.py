@@ -113,7 +113,8 @@ def _normalized(name: str) -> str:
 
 
 def is_secret(name: str) -> bool:
-    return bool(SECRET & set(_normalized(name).split("_")))
+    """Return whether a word of a name marks a secret, also in Hydra's and Lightning's forms, such as `+hub.token`."""
+    return not SECRET.isdisjoint(re.split(r"[_.+]", _normalized(name)))
 
 
 def public_command() -> str:

@@ -6,7 +6,7 @@ from types import ModuleType
 
 import pytest
 
-from elaswave.core.identity import argument_identity, command_identity
+from elaswave.core.identity import argument_identity, command_identity, redacted
 
 
 def test_arguments_are_told_by_name_or_number():
@@ -88,3 +88,9 @@ def test_the_user_may_excuse_arguments_and_the_script(main: ModuleType, monkeypa
     main.__file__ = __file__
     monkeypatch.setattr(sys, "argv", ["x", "--shard", "3", "--lr", "1"])
     assert command_identity({"ELASWAVE_MAY_DIFFER": "--shard, script"}) == {"argument --lr": "1"}
+
+
+@pytest.mark.parametrize("line", ["hub.token=abc", "++token=abc", "--db.password abc", "--logger.API-Key.value=abc"])
+def test_a_secret_with_a_dotted_name_is_neither_sent_nor_shown(line):
+    assert argument_identity(line.split()) == {}
+    assert redacted(line.split()) == line.replace("abc", "SECRET").split()
