@@ -4,7 +4,8 @@ The newest such place is the *safe point*: a rank's replacement goes on from the
 logged results of the collectives since. A collective itself is none, as it lies in the midst of an expression.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import OrderedDict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 RESULTS_BYTES_MAX = 256 << 20
+DELETED_PATHS_MAX = 1 << 16  # that are remembered as differing, as a script may fill an emptied list again
 RESULT_BYTES = 64  # what a small value counts as
 NOT_SET = "rank {rank} goes on without its earlier {paths}, which can't be set"
 LOST_CHANGES = ", and may lack what a rank has changed of {paths} behind that step's backward"
@@ -83,7 +85,7 @@ class RankSnapshots:
         point: the last safe point; None before the first.
         results: the results of the collectives outside of batches since then; None if they were too large to be kept.
         norms: the norms that the framework's clipping has returned since then, each with its call site.
-        differing: paths in which this rank and a neighbour have ever differed.
+        differing: paths in which this rank and a neighbour have ever differed, except for long deleted ones.
         differing_on_all: the outermost of those paths that both have changed, each in its own way.
         held: the neighbours' variables at the safe point, by rank.
         for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
@@ -100,6 +102,7 @@ class RankSnapshots:
         self.norms: list[tuple[str, Any]] = []
         self.differing = set[str]()
         self.differing_on_all = set[str]()
+        self._deleted_paths = OrderedDict[str, None]()  # among the differing ones, the oldest first
         self.for_checkpoint: dict[int, torch.Tensor] = {}
         self.held: dict[int, RankValues] = {}
         self._pending: Pending | None = None
@@ -233,15 +236,33 @@ class RankSnapshots:
         self._own.commit(pending.capture)
         self.held = {rank: self.held.get(rank) or RankValues() for rank in pending.ranks}
         notes = pending.ring.notes_in(pending.rows, pending.large_notes)
+        changed = {*pending.capture.changes}
         for held, note in zip(self.held.values(), notes, strict=True):
             samples, changes = parts_of(note)
             paths = set[str]().union(*map(held.apply, filter(None, parts_of(changes))))
+            changed |= paths
             if compares:
                 self._compare(pending.capture, held, paths)
             if samples:
                 self.differing |= self._samples.differing(samples)
         self._samples.clear()
+        self._forget_deleted(changed & self.differing)
         return True
+
+    def _forget_deleted(self, changed: Iterable[str]) -> None:
+        """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
+
+        The sets would otherwise grow in every step of a script that keys a small dict by the step.
+        """
+        ranks = self._own.committed, *self.held.values()
+        for path in changed:
+            self._deleted_paths.pop(path, None)
+            if not any(path in values.records for values in ranks):
+                self._deleted_paths[path] = None
+        while len(self._deleted_paths) > DELETED_PATHS_MAX:
+            oldest, _ = self._deleted_paths.popitem(last=False)
+            self.differing.discard(oldest)
+            self.differing_on_all.discard(oldest)
 
     def _compare(self, capture: Capture, held: RankValues, changed_there: set[str]) -> None:
         """Record where this rank and a neighbour differ, among the paths that either has changed."""

@@ -19,6 +19,7 @@ from torch import nn
 
 from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
+from elaswave.script.loop import neighbour_notes, rank_snapshots
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture import outbox
 from elaswave.script.variables.own_values import OwnValues, RankValues
@@ -644,3 +645,19 @@ def test_ranks_that_index_their_objects_by_id_have_the_same_values():
         rank.send()
     assert "names" in ranks[0].held.paths
     assert not ranks[0].held.differing(ranks[1].held, {"names"})
+
+
+def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch):
+    monkeypatch.setattr(rank_snapshots, "DELETED_PATHS_MAX", 5)
+    own, neighbour = ranks = [Rank(losses={}, seen=None) for _ in range(2)]
+    snapshots = rank_snapshots.RankSnapshots(SimpleNamespace(script=SimpleNamespace(own_values=own.values)))
+    ring = neighbour_notes.Neighbours([1], [1])
+    for step in range(40):
+        for number, rank in enumerate(ranks):
+            rank.script.seen = number
+            rank.script.losses.clear()
+            rank.script.losses[step] = torch.tensor(float(number))
+        note = neighbour_notes.joined(b"", neighbour_notes.joined(b"", neighbour.send()))
+        snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
+        assert snapshots.commit_variables()
+    assert snapshots.differing == snapshots.differing_on_all == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
