@@ -1,26 +1,26 @@
 """Finds the script's hooks for training batches, and reports what they do that a batch's takeover would lack."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, product
 from typing import Any
 
 import torch
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base import lightning_names
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import digest_of_local
 from elaswave.integrations.lightning.package import ProgressBar
-from elaswave.integrations.trainer.attributes import replaced
 
 BATCH_START = "on_train_batch_start"
 BATCH_END = "on_train_batch_end"
-AROUND_BACKWARD = ("on_before_zero_grad", "on_before_backward", "on_after_backward")
+TRANSFER = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")
+BEFORE_ZERO_GRAD = ("training_step", "on_before_zero_grad")
+AROUND_BACKWARD = ("on_before_backward", "backward", "on_after_backward")
 CHANGES_BATCH = (
     "changes its batch, but doesn't run for a batch that a worker takes over",
     "change it in on_after_batch_transfer",
@@ -80,28 +80,11 @@ def _write_mark(value: Any) -> tuple[int, int]:
     return id(value), value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
 
 
-@contextmanager
-def watching_gradient_reads(trainer: Any) -> Iterator[None]:
-    """Tell the user if one of the script's hooks around the backward pass reads a gradient in this context."""
-    with ExitStack() as stack:
-        for owner, name in hooks_of_script(trainer, *AROUND_BACKWARD):
-            watch = GradientWatch(READS_GRADIENTS.format(f"{type(owner).__name__}.{name}"))
-            stack.enter_context(replaced(owner, **{name: partial(watch.call, getattr(owner, name))}))
-        yield
+def telling_of_gradient_reads(module: Any, *hooks: str, warning: str = READS_GRADIENTS) -> AbstractContextManager[None]:
+    """Return a context that warns if one of these hooks, of the module or of a callback, reads a gradient."""
 
+    def warn(_: torch.Tensor | None) -> None:
+        if (running_hook := module._current_fx_name) in hooks:
+            world.tell(warning.format(running_hook))
 
-class GradientWatch(TorchFunctionMode):
-    """A context that warns the user if a parameter's `.grad` is read in it."""
-
-    def __init__(self, warning: str) -> None:
-        super().__init__()
-        self._warning = warning
-
-    def call(self, hook: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        with self:
-            return hook(*args, **more)
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__self__", None) is torch.Tensor.grad and isinstance(args[0], torch.nn.Parameter):
-            world.tell(self._warning)
-        return func(*args, **kwargs or {})
+    return watching_gradient_reads(warn)

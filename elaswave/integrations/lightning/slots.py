@@ -9,7 +9,7 @@ import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,12 +21,14 @@ from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.hook_checks import (
+    AROUND_BACKWARD,
     BATCH_END,
     BATCH_START,
-    GradientWatch,
+    BEFORE_ZERO_GRAD,
+    TRANSFER,
     hooks_of_script,
+    telling_of_gradient_reads,
     watching_batch,
-    watching_gradient_reads,
     watching_module,
 )
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, update_role
@@ -35,7 +37,7 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step
 
-LACKS_GRADIENTS = "a hook reads .grad between two accumulated batches, where a sharded model has none"
+LACKS_GRADIENTS = "{} reads .grad between two accumulated batches, where a sharded model has none"
 STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
 
 
@@ -78,7 +80,6 @@ class Slots:
         with (
             replaced(loop, advance=partial(self._advance, loop.advance)),
             replaced(loop.automatic_optimization, _make_closure=self._closure_of_slot),
-            watching_gradient_reads(self._trainer) if self._ranks * self._num_slots > 1 else nullcontext(),
         ):
             yield
 
@@ -170,13 +171,16 @@ class Slots:
             batch, transfer = self._next_batch, trainer.strategy.batch_to_device
         if transfer is _unchanged:
             self._phase.enter_context(replaced(trainer.lightning_module, _on_before_batch_transfer=_unchanged))
+        self._phase.enter_context(telling_of_gradient_reads(trainer.lightning_module, *TRANSFER))
         self._phase.enter_context(replaced(trainer.strategy, batch_to_device=partial(self._open_round, transfer)))
         return batch
 
     def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
         """Transfer the slot's batch, and let all from here to the closure count as hooks of the round."""
         self._phase.close()
-        batch = transfer(batch, **options)
+        module = self._trainer.lightning_module
+        with telling_of_gradient_reads(module, *TRANSFER):
+            batch = transfer(batch, **options)
         slot = self._epoch_loop.batch_progress.current.ready - self._first_index
         has_hooks = BATCH_START in self._hooks or ("optimizer_step" in self._hooks and slot + 1 == self._num_rounds)
         with self._outside_of_hooks():
@@ -184,6 +188,8 @@ class Slots:
         update_role()
         if BATCH_START in self._hooks and self._ranks > 1:
             self._phase.enter_context(watching_batch(batch))
+        if BATCH_START in self._hooks and (not slot or self._trainer.strategy.is_sharded):
+            self._phase.enter_context(telling_of_gradient_reads(module, BATCH_START))
         if has_hooks and slot:
             self._watch_module()
         return batch
@@ -222,7 +228,8 @@ class Slots:
             self._log.show_batch()
             self._watch_module()
             if self._trainer.strategy.is_sharded:
-                self._phase.enter_context(GradientWatch(LACKS_GRADIENTS))
+                module = self._trainer.lightning_module
+                self._phase.enter_context(telling_of_gradient_reads(module, BATCH_END, warning=LACKS_GRADIENTS))
         return self._result, self._result.loss
 
     def _finish_pass(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
@@ -275,7 +282,10 @@ class Slots:
         with self._counters_moved(self._distance):
             kwargs = loop._build_kwargs(OrderedDict(), batch, loop.batch_idx)
             closure = type(optimization)._make_closure(optimization, kwargs, optimizer, loop.batch_idx)
-            loss = closure()
+            # Even a step's only batch lacks the last step's gradients, which Lightning zeroes after `training_step`.
+            hooks = BEFORE_ZERO_GRAD + (AROUND_BACKWARD if len(self.step.batches) > 1 else ())
+            with telling_of_gradient_reads(self._trainer.lightning_module, *hooks):
+                loss = closure()
         if self._number_of_result in (None, number := self._runtime.batch_in_step):
             self._number_of_result = number if self._runtime.is_own_batch else None
             self._result = closure.consume_result()

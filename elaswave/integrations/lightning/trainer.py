@@ -55,8 +55,7 @@ LIGHTNING_LOOPS = Patch(
         "loaders have a rank's sampler, or a subclass that shares them out. The evaluation loops get a `run` that a "
         "survivor can repeat for other ranks, and EarlyStopping and ModelCheckpoint decide for all ranks. "
         "A lock takes the place of the barrier around `prepare_data`. The training loop's closures also compute the "
-        "batches of missing ranks, and validations and hooks that decide wait for the end of an accumulation. "
-        "The script's hooks around the backward pass are watched for reads of `.grad`."
+        "batches of missing ranks, and validations and hooks that decide wait for the end of an accumulation."
     ),
     tested="lightning",
     switch=(

@@ -13,11 +13,11 @@ from torch.utils.weak import WeakIdRef
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
+from elaswave.integrations.interface.gradient_reads import watching_gradient_reads
 from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.interface.wrapped_models import offer_module
-from elaswave.integrations.trainer import gradient_reads
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.metrics import StepMetrics
 from elaswave.job import Job
 from elaswave.script.loop.step import Step
@@ -28,6 +28,11 @@ LOGGED_LOSS = Patch(
     reason="Every worker has the loss of all ranks already. A mean of its copies would depend on their number.",
     tested="transformers",
     switch="Only while an elastic Trainer trains; `ELASWAVE_OWN_PROCESSES=1` runs an unedited script as torchrun does.",
+)
+
+READS_GRADIENTS = (
+    ".grad is read within training_step, where it has only this batch's gradients, as any worker may compute any "
+    "batch. Those of the whole step are there in on_pre_optimizer_step; see docs/parity.md"
 )
 
 
@@ -83,7 +88,7 @@ class TrainerSteps:
         self._tensor_size, self._context_size = (config.tp_size, config.cp_size) if config else (1, 1)
         self._group_size = self._tensor_size * self._context_size
         self.ranks = workers // self._group_size
-        self._may_read_gradients = gradient_reads.are_possible(trainer)
+        self._may_read_gradients = overrides(trainer, "training_step", "compute_loss", "floating_point_ops")
         self.micro_steps = 1
         self.is_by_substep = False
         self.batches_per_step = trainer.args.gradient_accumulation_steps * self.ranks
@@ -281,8 +286,13 @@ class TrainerSteps:
         """Return the context for a batch that warns if `.grad` is read, where it may not be what DDP leaves there."""
         is_first_round = self._runtime.batch_in_step < self.ranks
         may_differ = not is_first_round or 1 < len(step.batches) <= self.ranks
+
+        def warn(gradient: torch.Tensor | None) -> None:
+            if gradient is not None or not is_first_round:  # DDP has none either before the first backward pass
+                world.tell(READS_GRADIENTS)
+
         if self._may_read_gradients and may_differ and not self._runtime.is_catching_up:
-            return gradient_reads.telling_of_reads(is_first_round=is_first_round)
+            return watching_gradient_reads(warn)
         return nullcontext()
 
     def _as_sampled(self, inputs: Any) -> tuple[Any, Any]:

@@ -178,13 +178,42 @@ def test_a_checkpoint_from_between_two_batches_resumes_at_their_step(saved_at, t
 
 
 @pytest.mark.parametrize("attribute", ["grad", "data"])
-def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_named(attribute, told):
-    class Reading:
-        def on_after_backward(self):
-            getattr(self.weight, attribute).norm()
+@pytest.mark.parametrize(
+    "hook",
+    [
+        *("on_before_batch_transfer", "on_after_batch_transfer", "on_train_batch_start", "training_step"),
+        *("on_before_zero_grad", "on_before_backward", "backward", "on_after_backward"),
+    ],
+)
+def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_named(hook, attribute, told):
+    def read(self, *args):
+        getattr(self.weight, attribute)
+        return getattr(super(reading, self), hook)(*args)
 
-    fit(Reading, max_steps=1)
-    assert ["Mixed.on_after_backward reads .grad" in line for line in {*told}] == [True] * (attribute == "grad")
+    reading = type("Reading", (), {hook: read})
+    fit(reading, max_steps=2)
+    assert [line.startswith(f"{hook} reads .grad") for line in {*told}] == [True] * (attribute == "grad")
+    assert "grad" not in vars(nn.Parameter)
+
+
+def test_the_watch_for_gradients_neither_disturbs_nor_names_the_compiler(told):
+    graphs = []
+
+    def backend(graph, _):
+        graphs.append(graph)
+        return graph.forward
+
+    class Compiled:
+        @torch.compile(backend=backend, fullgraph=True)
+        def forward(self, batch):
+            return (self.weight * batch).square().mean()
+
+        def training_step(self, batch, index):
+            return self(batch)
+
+    assert torch.equal(fit(Compiled, max_steps=3).weight, fit(max_steps=3).weight)
+    assert len(graphs) == 1
+    assert not told
 
 
 class Growing:
