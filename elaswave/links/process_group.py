@@ -223,7 +223,9 @@ def _is_average(opts: Any) -> bool:
     if operation == ReduceOp.AVG:
         return True
     if operation != ReduceOp.SUM:
-        raise ValueError(f"reduce operation {operation} is not supported; use SUM, AVG, MAX or MIN")
+        raise ValueError(
+            f"reduce operation {operation} is not supported; use SUM, AVG, or in all_reduce also MAX or MIN"
+        )
     return False
 
 
