@@ -22,6 +22,7 @@ from elaswave.core.collective_backend import gather_json, signed, unsigned
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.shared_reads import read_once
 from elaswave.engines.layers.migration import Migration, send_sums_to_owners
+from elaswave.engines.layers.pipeline.counting import was_miscounted
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.salvage import Salvage, salvage
@@ -97,6 +98,9 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
     if shards.index == 0:
         for text in changed:
             message = f"resumed with another setting, results will differ: {text}"
+            engine.member.recorder.emit(Error, message=message, is_warning=True)
+        if was_miscounted(engine.stage.layers.loss_sum):
+            message = "before 0.4.0, a weighted huber_loss was divided by the sum of its weights; see docs/upgrading.md"
             engine.member.recorder.emit(Error, message=message, is_warning=True)
     target = shards.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()

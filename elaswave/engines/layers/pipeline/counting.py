@@ -69,6 +69,12 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
     return sum_and_count, True
 
 
+def was_miscounted(loss: Callable[..., Any]) -> bool:
+    """Return whether releases before 0.4.0 divided this loss by another count than torch does."""
+    name, settings = _torch_loss_of(loss)
+    return name == "huber_loss" and settings.get("weight") is not None
+
+
 def _on_device(loss: Any, device: torch.device) -> Any:
     """Return a loss whose own tensors, such as class weights, are on the device; the given loss is unchanged."""
     if device == CPU:
@@ -117,7 +123,7 @@ def _count_targets(name: str, settings: Mapping[str, Any], output: torch.Tensor,
         size = output.numel() // output.shape[-1]
     elif name not in BY_CLASS:
         size = math.prod(torch.broadcast_shapes(output.shape, targets.shape))
-        if weight is not None and name in ("huber_loss", "l1_loss", "mse_loss"):
+        if weight is not None and name in ("l1_loss", "mse_loss"):  # the others divide by the size, too
             return TargetCount(size, weight.double().sum().item())
     elif targets.is_floating_point():  # class probabilities
         size = output.numel() // output.shape[min(1, output.dim() - 1)]
