@@ -104,7 +104,8 @@ class Accelerator(accelerate.Accelerator):
         self.__sharded = _take_sharded_models(more)
         self.__trigger = Trigger()
         self.__save_count = checkpoints.SaveCount()
-        self.__saves = self.__next_number = 0  # a replacement gets these from the survivors, like the project's number
+        # A replacement gets these from the survivors, as it does `project.iteration`.
+        self.__saves = self.__next_number = 0
         self.__save_hooks = OrderedDict[int, Callable[..., None]]()
         check_script_state(job, is_sharded=self.__sharded is not None)
         for name, remedy in REFUSED_ARGUMENTS.items():
@@ -236,7 +237,7 @@ class Accelerator(accelerate.Accelerator):
         return loaders.RankLoaders(loops, prepare).for_script()
 
     def __check_dispatch(self, loader: Any, own_slicing: Any) -> None:
-        """Raise NotElastic if Accelerate would cut other batches out of those of rank 0 than the job hands out."""
+        """Refuse the uses of Accelerate's batch dispatching that would give the ranks other batches than the job."""
         is_stream = isinstance(loader.dataset, IterableDataset)
         if self.dispatch_batches and not is_stream:
             reason = "is elastic only for iterable data"
@@ -249,6 +250,7 @@ class Accelerator(accelerate.Accelerator):
             launched.report_difference(difference)
 
     def __loops_over(self, loader: Any, *, is_dispatched: bool) -> Loader:
+        """Return the `Loader` that runs the training and evaluation loops over one of the script's loaders."""
         training = self.__training
         is_cut = self.parallelism_config is not None and self.parallelism_config.cp_enabled
         to_device = partial(_copy_to_device if is_cut else send_to_device, device=self.device)
@@ -301,7 +303,8 @@ class Accelerator(accelerate.Accelerator):
             launched.fall_back_or_warn(difference, is_resumed=self.__training.is_resumed)
         self.__save_count.of_rank.saves = self.__saves  # a worker that has joined between steps has no own count
         factor = self.__training.loss_factor
-        if not more.pop("scale_wrt_gas", True):  # of DeepSpeed
+        # An option of DeepSpeed's `backward`: whether to divide by the accumulation steps.
+        if not more.pop("scale_wrt_gas", True):
             factor *= self.gradient_accumulation_steps
         scale = (lambda loss: loss) if self.scaler is None else self.scaler.scale
         self.__training.backward(loss, lambda weighted: scale(weighted).backward(**more), factor)
@@ -371,7 +374,7 @@ class Accelerator(accelerate.Accelerator):
         if is_main or has_hooks:
             with self.__writing(final) if is_main else self.__adding_to(final) as folder:
                 weights = self.__run_save_hooks(folder) if has_hooks else None
-                # A collective in a hook has ended the wait for the main process, which may yet fail.
+                # Ask again: the main process may have failed after a collective in a hook.
                 is_successor = has_hooks and self.is_main_process and not is_main
                 if is_main:
                     write(folder=folder, weights=weights)
@@ -388,6 +391,7 @@ class Accelerator(accelerate.Accelerator):
         return final
 
     def __writing(self, final: Path) -> AbstractContextManager[Path]:
+        """Return the context in which the main process writes the checkpoint `final`; see `checkpoints.writing`."""
         self.__runtime.confirm_owner()
         return checkpoints.writing(
             self.project_configuration,
@@ -447,11 +451,12 @@ class Accelerator(accelerate.Accelerator):
         if self.__sharded is None:
             return None
         parent = Path(self.project_dir) if self.project_configuration.automatic_checkpoint_naming else final.parent
-        # one that a failure has left shares the files of a checkpoint, so no other run or step writes there
+        # The name has run and step: a folder that a failure leaves behind has hard links to a checkpoint's files.
         staging = (
             parent / f"{STAGING_FOLDER}-{self.__runtime.run_name}-{self.__job.step}" / (final.resolve().name or "root")
         )
-        is_zero = self.__sharded.deepspeed is not None  # the journals of stored runs have its hooks' gathers first
+        # With ZeRO the hooks run first, as the journals of stored runs have their gathers in that order.
+        is_zero = self.__sharded.deepspeed is not None
         if self.__save_hooks and is_zero:
             self.__run_save_hooks(staging)
         self.__sharded.save(staging, self._models, self._optimizers)
@@ -480,7 +485,7 @@ class Accelerator(accelerate.Accelerator):
         self.__training.check_can_resume()
         is_resuming = not self.__runtime.has_entered
         if not is_resuming and self.__runtime.is_catching_up:
-            return  # it gets a later state from the others, and the folder may be gone
+            return  # this worker gets a later state from the others, and the folder may be gone
 
         if is_resuming and self.use_stateful_dataloader:
             launched.world.tell(NOT_STATEFUL)
@@ -519,7 +524,7 @@ def _copy_to_device(batch: Any, device: torch.device) -> Any:
 
 
 def _undivided(training: BatchwiseTraining, loader: Any) -> Any:
-    """Return a loader that every rank reads; raise NotElastic for a stream that Accelerate would divide once more."""
+    """Return the loader unchanged; raise NotElastic if its stream divides itself by rank, and Accelerate would too."""
     is_read_whole = has_stream(loader) and not training.streams_of_ranks(loader, training.data_ranks)
     if is_read_whole and divides_itself(loader, training.group_size):
         reason = "gives each rank other batches, of which Accelerate takes only a part"

@@ -23,17 +23,17 @@ POSITION_FORMAT = 1
 
 
 class SaveCount:
-    """Keeps the number of the next checkpoint right in a replacement, which gets that of survivors who are ahead.
+    """Corrects the next checkpoint's number in a replacement, which copies it from survivors that may be ahead.
 
     Attributes:
-        of_rank: an object that the job keeps for the rank, out of the script's reach.
+        of_rank: the count of this rank's own saves, which the job keeps per rank, apart from the script's variables.
     """
 
     def __init__(self) -> None:
         self.of_rank = SimpleNamespace(saves=0)
 
     def rewind(self, project: ProjectConfiguration, saves: int, next_number: int) -> None:
-        """Take back those of the survivors' `saves` that this rank has still to do, unless the script sets numbers."""
+        """Lower `project.iteration` by the saves that this rank has yet to repeat, unless the script has set it."""
         if project.iteration == next_number:
             project.iteration -= saves - self.of_rank.saves
 
@@ -66,7 +66,7 @@ def writing(
     surplus = _surplus(project, but_for=final if is_begun else None) if is_numbered else []
     if is_numbered and not is_begun and final.exists() and final not in surplus:
         raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
-    project.automatic_checkpoint_naming = False
+    project.automatic_checkpoint_naming = False  # so that Accelerate writes to the folder that it is given
     try:
         if final.exists():
             writing_folder = updates.updating(final)

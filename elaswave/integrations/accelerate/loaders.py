@@ -45,7 +45,7 @@ def prepare_for_rank(loader: Any, rank: int, **options: Any) -> Any:
 
 
 class RankLoaders:
-    """Accelerate's own loader of each rank that this worker has been, and the job's loops over their data.
+    """Accelerate's own loader for each rank that this worker has acted as, and the job's loops over their data.
 
     They aren't variables of the script, so no other worker gets them.
     """
@@ -54,9 +54,10 @@ class RankLoaders:
         self.loops = loops
         self._prepare = prepare
         self._by_rank = dict[int, Any]()
-        self._settings = list[tuple[Any, dict[str, Any]]]()  # parts of these loaders, with their first attributes
+        self._settings = list[tuple[Any, dict[str, Any]]]()  # parts of these loaders, with their initial attributes
 
     def of_rank(self, rank: int) -> Any:
+        """Return Accelerate's loader for a rank. The first call prepares it, and saves its settings for a check."""
         if rank not in self._by_rank:
             self._by_rank[rank] = self._prepare(rank)
             base = self._by_rank[rank].base_dataloader
@@ -65,11 +66,12 @@ class RankLoaders:
         return self._by_rank[rank]
 
     def for_script(self) -> Any:
+        """Return the elastic loader that the script gets, of the same kind as Accelerate's own."""
         is_dispatched = isinstance(self.of_rank(0), stock.DataLoaderDispatcher)
         return (DataLoaderDispatcher if is_dispatched else DataLoaderShard)(self)
 
     def skipping(self, batches: int, skip: Callable[[Any, int], Any]) -> "RankLoaders":
-        """Return the same without the first batches; `skip` is Accelerate's function for that."""
+        """Return these loaders without their first batches; `skip` is Accelerate's `skip_first_batches`."""
         skipping = RankLoaders(self.loops.skipping(batches), lambda rank: skip(self.of_rank(rank), batches))
         skipping._settings += self._settings
         return skipping
@@ -83,7 +85,7 @@ class RankLoaders:
 
 
 class ElasticIteration:
-    """A mixin for Accelerate's loaders, whose attributes are those of the rank that this worker is at the moment."""
+    """A mixin for Accelerate's loaders: the job iterates, and other attributes come from the present rank's loader."""
 
     def __init__(self, rank_loaders: RankLoaders) -> None:
         self.rank_loaders = rank_loaders
@@ -98,7 +100,7 @@ class ElasticIteration:
 
     @property
     def __class__(self) -> Any:  # type: ignore[override]
-        """Accelerate's answer, without a question for the rank: `isinstance` reads this of any object."""
+        """`DataLoader`, as in Accelerate. It doesn't look up the rank, as `isinstance` may read this at any time."""
         return DataLoader
 
     def __reduce__(self) -> Any:
@@ -124,7 +126,7 @@ class ElasticIteration:
 
     @property
     def remainder(self) -> int:
-        """The number of samples in the last round that are no repetitions; 0 if all count."""
+        """The number of samples in the last round that aren't padding; 0 if there is no padding."""
         loops = self.rank_loaders.loops
         return loops.samples_in_filled_round if loops.share is None else loops.share.loader.remainder
 

@@ -148,7 +148,7 @@ class ShardedModels:
         self._shown: ShownPlugin | None = None
         self._splits_batches = False
         self._wrap_policy = wrap_policy
-        self._schedules = list[LRScheduler]()  # that the config has asked for
+        self._schedules = list[LRScheduler]()  # the schedulers that replace a `DummyScheduler`
         self._gathers = dict[nn.Module, JointTask]()
         self._engines = list[ZeroEngine]()
 
@@ -347,6 +347,7 @@ def _files_of(
 
 
 def _name_of_whole(name: str) -> str:
+    """Return the name of the file for an unsharded state; the first model or optimizer has no number."""
     return f"{name.removesuffix('_0')}.bin"
 
 

@@ -1,4 +1,4 @@
-"""A rank's part of an evaluation, from Accelerate's own loader, which tells `gather_for_metrics` its repetitions."""
+"""A rank's part of an evaluation, from Accelerate's own loader, so that `gather_for_metrics` can drop the padding."""
 
 import copy
 import hashlib
@@ -75,7 +75,7 @@ class DispatchedShare:
 
     def __init__(self, config: Any, loader: DataLoader, rank: int, ranks: int) -> None:
         self._loader = copy.copy(loader)
-        vars(self._loader)["_iterator"] = None  # processes that persist know their rank
+        vars(self._loader)["_iterator"] = None  # persistent loader processes would keep their old rank
         self._rank = rank
         self._ranks = ranks
         self._splits_batches = config.split_batches
@@ -97,7 +97,7 @@ class DispatchedShare:
         parts = iter(dispatcher)
         try:
             while True:
-                queue.batches += self._next_round(stream)  # it looks one round ahead
+                queue.batches += self._next_round(stream)  # the dispatcher reads one round ahead
                 with world.alone():
                     part = next(parts, NO_BATCH)
                 if part is NO_BATCH:
@@ -119,7 +119,8 @@ class DispatchedShare:
         """Return Accelerate's dispatcher over the queue, set up to cut out this rank's rows without collectives."""
 
         def own_rows(batch: Any, rows: slice, **_: Any) -> Any:
-            is_filling = next(calls) == 0 and not self._loader.drop_last  # it first takes rows for the last round
+            # The dispatcher's first call takes the rows with which it pads the last round.
+            is_filling = next(calls) == 0 and not self._loader.drop_last
             start = 0 if is_filling else self._rank * rows.stop
             return slice_tensors(batch, slice(start, start + rows.stop))
 

@@ -62,7 +62,7 @@ class _Pass:
 
 
 class SplitStream(DataLoader):
-    """The parts of a stream's batches. A batch that `is_dispatched` is cut after it is collated, and another before."""
+    """A loader of the ranks' parts of a stream's batches, split after collation if `is_dispatched`, else before."""
 
     def __init__(self, loader: Any, ranks: int, *, is_dispatched: bool) -> None:
         vars(self).update(vars(loader), _iterator=None)
@@ -99,6 +99,6 @@ def _collate_parts(collate: Callable[[Any], Any], size: int, samples: list[Any])
 
 
 def _count_parts(batches: int, samples: int, size: int, ranks: int) -> int:
-    """Return the number of parts of this size in so many batches, the last of which may have too few samples."""
+    """Return how many parts of `size` samples the `batches` have: one per rank, but fewer in a short last batch."""
     parts = math.ceil(samples / size)
     return parts if math.ceil(parts / ranks) == batches else batches * ranks

@@ -8,7 +8,7 @@ from elaswave.integrations.interface.launched import role
 
 
 class Trigger:
-    """Holds the flag out of the script's reach: a new worker takes from a survivor whatever the script leads to.
+    """Holds the flag apart from the script's variables, as a new worker copies those from another rank.
 
     Attributes:
         variables: the object that the job keeps for the rank.
@@ -22,5 +22,5 @@ class Trigger:
         return None if flag is None else torch.full((), int(flag), device=device)
 
     def write(self, flag: torch.Tensor | None) -> None:
-        is_real = not role.is_sandboxed  # a replay computes with other numbers
+        is_real = not role.is_sandboxed  # a replay computes with other numbers, so it must not set the flag
         self.variables.is_triggered = None if flag is None else is_real and bool(flag)

@@ -64,7 +64,7 @@ def _take_adapter(model: torch.nn.Module, unsharded_weights: dict[str, torch.Ten
 
 
 class Checkpoints:
-    """Lets a `recipe` write its checkpoints, of which a failure leaves none wrong or missing; all workers call this.
+    """Saves and loads a recipe's checkpoints, so that a failure leaves none corrupt or missing. All workers take part.
 
     Attributes:
         training_loss: the loss of the last step.
@@ -88,7 +88,7 @@ class Checkpoints:
 
         `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
         """
-        template = self._runtime.for_shapes(ModelState.state_dict)  # that of an adapter gathers
+        template = self._runtime.for_shapes(ModelState.state_dict)  # an adapter's `state_dict` gathers
         with ExitStack() as patches:
             patches.enter_context(self._whole_experts(is_saved=False))
             patches.enter_context(patch.object(ModelState, "state_dict", template))
@@ -140,7 +140,7 @@ class Checkpoints:
     def save_at_stop(self) -> str:
         """Save the last step unless it has a checkpoint, and return the text that tells the user how to resume."""
         schedule = self._recipe.step_scheduler
-        schedule.step = self._job.step - 1  # a new worker has taken no step yet
+        schedule.step = self._job.step - 1  # Automodel counts from 0; a new worker's scheduler has not counted yet
         schedule.epoch = schedule.step // schedule.epoch_len
         if schedule.step < 0:
             return "The same command starts again"

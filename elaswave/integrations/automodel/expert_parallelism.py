@@ -60,14 +60,16 @@ class ExpertParallelism:
                 fully_shard(
                     layer.experts,
                     mesh=self._mesh_of_shards,
-                    reshard_after_forward=reshards and not name.startswith("mtp."),  # a pass may use those twice
+                    # A pass may use the layers for multi-token prediction twice.
+                    reshard_after_forward=reshards and not name.startswith("mtp."),
                     mp_policy=get_internal_fsdp_mp_policy(strategy.mp_policy),
                     offload_policy=strategy.offload_policy,
                 )
                 self._experts.append(layer.experts)
                 _keep_bias_plain(layer.gate)
         if isinstance(head := getattr(model, "lm_head", None), FSDPModule):
-            head.set_reshard_after_forward(False)  # a fused loss would gather it, and its gradient miss the sums
+            # Else a fused loss would gather it, and its gradient would bypass the job's sums.
+            head.set_reshard_after_forward(False)
 
     @contextmanager
     def as_one_group(self, *, is_saved: bool) -> Iterator[None]:
@@ -135,6 +137,7 @@ class WholeExperts:
         return -(-len(weights) // (self._group_mesh.size() * weights.device_mesh.get_group(SHARDS).size()))
 
     def _first_row(self, weights: DTensor) -> int:
+        """Return the row at which this worker's local shard begins, among the experts that it computes."""
         return self._width(weights) * weights.device_mesh.get_local_rank(SHARDS)
 
 

@@ -48,10 +48,10 @@ def scale_auxiliary_losses(factor: float) -> None:
 
 
 def _own_experts(weights: torch.Tensor, count: int) -> tuple[torch.Tensor, int, int]:
-    """Return this worker's local shard of the experts, the index of its first expert, and that behind its last one."""
+    """Return this worker's local shard of the experts, with its start index and its exclusive end index."""
     if not isinstance(weights, DTensor):
         return weights, 0, count
-    numbers = part_of(torch.arange(count), weights).tolist() or [count]
+    numbers = part_of(torch.arange(count), weights).tolist() or [count]  # an empty shard lies at the end
     local = weights.to_local()
     return local, numbers[0], numbers[0] + len(local)
 

@@ -109,7 +109,7 @@ class Recipe(PlainRecipe):
             log.info("; ".join(["NeMo Automodel trains elastically", *settings.changes(self.cfg)]))
         checkpointing._new_gloo_process_group = lambda *_, **__: None  # the job's group takes its place
         RankFilter.filter = _is_shown
-        logging.disable(logging.NOTSET)  # Automodel's command has turned logging off by the first rank
+        logging.disable(logging.NOTSET)  # Automodel's command has turned logging off according to the initial rank
         experts.dispatch_by_torch(self.cfg)
         self.cfg.checkpoint.is_async = False
         self.cfg.step_scheduler.preemption_signal = None  # the job stops all workers after the same step
@@ -118,7 +118,7 @@ class Recipe(PlainRecipe):
                 patches.enter_context(patch(f"nemo_automodel.{target}", replacement))
             patches.enter_context(patch.object(train_ft, "build_model", partial(self._build, train_ft.build_model)))
             super().setup()
-        self.mesh_context.process_group = None  # the default one, which is another after each failure
+        self.mesh_context.process_group = None  # means the default group, which changes after each failure
         self._routers = experts.Routers(self.model_parts[0])
         self._runtime.scale_injected_gradients(experts.scale_auxiliary_losses)
         if starts_as_main() and (notice := self._checkpoints.notice(has_auxiliary_loss=self._routers.have_losses)):
@@ -149,7 +149,7 @@ class Recipe(PlainRecipe):
         return 0
 
     def load_checkpoint(self, restore_from: str | None = None) -> None:
-        self.untrack_state("dataloader", "rng")  # the job's position decides on both
+        self.untrack_state("dataloader", "rng")  # both follow from the job's position
         self._checkpoints.load(partial(super().load_checkpoint, restore_from))
 
     def _load_checkpoint_tracked_state(self, ckpt_dir: str) -> Any:
@@ -269,6 +269,7 @@ class Recipe(PlainRecipe):
         return [self.metric_logger_train, *self.metric_logger_valid.values()]
 
     def _sample(self, **metrics: Any) -> MetricsSample:
+        """Return Automodel's log record for these metrics, with the learning rate and the peak GPU memory in GiB."""
         metrics |= {"lr": self.optimizer[0].param_groups[0]["lr"], "mem": torch.cuda.max_memory_allocated() / 2**30}
         return MetricsSample(step=self.step_scheduler.step, epoch=self.step_scheduler.epoch, metrics=metrics)
 

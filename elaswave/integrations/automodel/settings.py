@@ -87,7 +87,7 @@ def changes(config: Any) -> Iterator[str]:
 
 
 def deals_out_samples(config: Any) -> bool:
-    """Return whether plain Automodel would give a batch samples that don't follow each other."""
+    """Return whether plain Automodel's `DistributedSampler` would put non-consecutive samples in a batch."""
     ranks = initial_workers() // (config.get("distributed.tp_size") or 1)
     return ranks > 1 and (config.get("step_scheduler.local_batch_size") or 1) > 1
 

@@ -45,7 +45,7 @@ ACCELERATE_WORLD = Patch(
     ),
 )
 FSDP_PLUGIN = "fsdp_plugin"  # in the shared values of `AcceleratorState`
-SET_LAST = "fork_launched"  # by the constructor of `PartialState`
+SET_LAST = "fork_launched"  # the last attribute that the constructor of `PartialState` sets
 
 
 def install(world: World, group: DefaultGroup) -> None:
@@ -76,7 +76,8 @@ def install(world: World, group: DefaultGroup) -> None:
 
     state._prepare_backend = prepare_no_backend
     state.split_between_processes = split_between_processes
-    AcceleratorState.__init__ = world.alone()(AcceleratorState.__init__)  # it would choose FSDP, and store the type
+    # With several ranks, it would choose FSDP and store that distributed type.
+    AcceleratorState.__init__ = world.alone()(AcceleratorState.__init__)
     Accelerator.prepare_model = world.alone()(Accelerator.prepare_model)
     kinds: tuple[Any, ...] = state, AcceleratorState
     for kind in kinds:
@@ -109,13 +110,14 @@ def _with_several_ranks(world: World, name: str, answer: Callable[[Any], Any]) -
 
 
 def _distributed_type(state: Any) -> DistributedType:
+    """Return the type that Accelerate would report with several processes: FSDP, or the one for the device."""
     if FSDP_PLUGIN in AcceleratorState._shared_state:
         return DistributedType.FSDP
     return DistributedType.__members__.get(f"MULTI_{state.device.type.upper()}", DistributedType.MULTI_GPU)
 
 
 def _wrap_operations(world: World) -> None:
-    """Wrap the operations that count on one equal part of each rank; see `run_collective`."""
+    """Wrap Accelerate's `gather`, `gather_object` and `reduce` in `run_collective`, which allows uneven parts."""
     plain_gather, plain_gather_object, plain_reduce = operations.gather, operations.gather_object, operations.reduce
 
     def gather(tensor: Any) -> Any:

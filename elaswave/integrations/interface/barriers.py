@@ -28,7 +28,7 @@ class Barriers:
         self._role = role
         self._before = before
         self.count = 0
-        self._are_skipped = False
+        self._are_skipped = False  # within `going_first`
         self._is_in_turn = False
 
     @contextmanager
@@ -56,10 +56,10 @@ class Barriers:
         elif loop is None:
             if (stay := self._world.stay) is None:
                 self._pass_barrier()
-            elif stay.has_state:
+            elif stay.has_state:  # this worker has the trained state
                 main_tasks.meetings(stay).barrier()
         elif self._meets_real_ranks():
-            pass
+            pass  # that call has waited already
         elif self._world.is_in_real_batch:
             self._role.end_main_tasks()
             self.wait_for_workers()
@@ -68,12 +68,13 @@ class Barriers:
             self._role.end_main_tasks()
             self.wait_for_workers()
         else:
-            loop.files.on_main(self._barrier)
+            loop.files.on_main(self._barrier)  # a barrier that is recorded in the journal, for replays
 
     def _framework_barrier(self) -> None:
-        """Serve a framework's barrier, which waits for all workers if the script calls it.
+        """Serve a barrier that comes through a framework's function, such as `wait_for_everyone`.
 
-        The framework's own calls guard work that its adapter orders, and a new worker may come to them alone.
+        If the script has called that function, wait for all workers. If the framework itself has, wait only where
+        `_pass_barrier` does: the adapter orders that work already, and a new worker may come there alone.
         """
         caller = successor.find_caller(1, relays_barrier)
         if caller is None or not is_framework(caller):
@@ -122,7 +123,7 @@ class Barriers:
             self.wait_for_workers()
 
     def meet_in_batch(self) -> bool:
-        """Wait in a training's batch if each rank has a worker that comes there, and return whether all have met."""
+        """Wait for all ranks within a training batch, if each has its own worker; return whether they have met."""
         world = self._world
         loop = world.loop
         if loop is None or world.place is not Place.BATCH or world.imitated is not None or main_tasks.is_alone:
@@ -159,5 +160,5 @@ class Barriers:
         return True
 
     def _barrier(self) -> object:
-        """Return what the journal notes of a barrier. This method's name tells the user where a worker waits."""
+        """Return a barrier's entry for the journal. This method's name appears in messages about waiting workers."""
         return exchange.ALL_HAVE_COME if self._world.has_divided_loop else None

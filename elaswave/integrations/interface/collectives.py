@@ -22,7 +22,8 @@ if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World
 
 METRICS = ("torchmetrics", "contextlib")  # a metric's `compute` gathers within a context, and returns the result
-OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}  # arguments that collectives so named overwrite
+# By prefix of a collective's name, the number of arguments that it overwrites.
+OUTPUTS = {"dist.gather": 2, "dist.": 1, "all_reduce": 1}
 BETWEEN_BATCHES = "{call} comes between two batches while a rank has no worker, so it repeats this worker's value"
 HAS_ALL = "{call} follows an evaluation of which every worker has seen all batches, so it returns this worker's value"
 MAY_REPEAT = (
@@ -33,12 +34,12 @@ FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 
 
 class Collectives:
-    """Finds the values of all ranks for a collective, and tells where some are lacking.
+    """Collects the values of all ranks for a collective, and warns if some ranks are missing.
 
     Attributes:
         has_gathered: the script has called a collective in the last evaluation in which it has got all batches.
-        has_all_batches: its variables have all batches of that evaluation, and nothing has gathered them.
-        follows_imitation: there was such an evaluation since the last batch or share.
+        has_all_batches: the script's variables cover all batches of that evaluation, and weren't gathered in it.
+        follows_imitation: such an evaluation has run since the last training batch or evaluation divided by rank.
         knows_rank: the script has asked for its rank since the last batch or collective.
         is_in_share: the script loops over its rank's share of an evaluation.
     """
@@ -89,7 +90,7 @@ class Collectives:
     def gather_in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
         """Return the values of all ranks for a collective within a batch.
 
-        A batch that leaves no trace, as in a replay, gets its own value for every rank.
+        A batch whose results are discarded, as in a replay, gets its own value for every rank.
         """
         loop = self._world.loop
         assert loop is not None
@@ -111,7 +112,7 @@ class Collectives:
         return [value if rank == own_rank else other for rank in range(self._world.size)]
 
     def _review(self, call: str, values: Sequence[Any], *, is_true: bool) -> None:
-        """Keep a collective's result from steering the training, as by an early stop, if it lacks a rank.
+        """Check that a collective's result with a missing rank doesn't control the training, as by an early stop.
 
         With `is_true`, `values` are those of all ranks, and it is only noted whether they differ. Otherwise this may
         warn, or raise NotElastic; see `Steering`. `call` names the collective and its line.
@@ -139,7 +140,7 @@ class Collectives:
             return exchange.in_training(
                 loop, call, lambda: self._world.rank, value, is_divided=self._world.has_divided_loop
             )
-        if not hidden_variables:
+        if not hidden_variables:  # no launcher, so there are no other workers
             return {rank: value}
         if (stay := self._world.stay) is not None:
             return self._after.exchange(stay, call, rank, value)
@@ -167,6 +168,7 @@ class Collectives:
 
 
 def _stand_in(present: list[Any], rank: int) -> Any:
+    """Return the value that substitutes for a missing rank's: one of the present values, chosen round-robin."""
     return tree_map(_detached, present[rank % len(present)])
 
 

@@ -45,7 +45,7 @@ def refuse_split_by_node(loader: Any) -> None:
 
 @contextmanager
 def keeping_order(loader: Any) -> Iterator[None]:
-    """Take back the generator that Accelerate draws for a loader's sampler in this context, as the job seeds that."""
+    """Undo Accelerate's seeding of a loader's sampler in this context, as the job seeds the sampler itself."""
     sampler: Any = get_sampler(loader)
     has_no_generator = getattr(sampler, "generator", ...) is None
     with restoring(GLOBAL_GENERATORS):
@@ -69,7 +69,7 @@ def streams_of_ranks(loader: Any, ranks: int) -> list[Any]:
 def _drops_last(loader: Any) -> bool:
     """Return whether the loader has torch's own `BatchSampler` with `drop_last`, and a known length.
 
-    Other batch samplers may draw anew each time how many batches they have.
+    Other batch samplers may have a random number of batches in each epoch.
     """
     batch_sampler = loader.batch_sampler
     if isinstance(loader.dataset, IterableDataset) or type(batch_sampler) is not BatchSampler:

@@ -75,9 +75,10 @@ class DefaultGroup:
         self._backend = "gloo"
         self._of_ranks: RankGroup | None = None
         self._is_named = False
-        self._is_hidden: Callable[[], object] = bool
+        self._is_hidden: Callable[[], object] = bool  # `bool()` is false
 
     def install(self) -> None:
+        """Patch `torch.distributed`, so that `_choose` picks the default group at each use; see `DEFAULT_GROUP`."""
         DEFAULT_GROUP.check()
         self._of_ranks = RankGroup(self._world, self._of_workers)
         is_initialized = c10d.is_initialized
@@ -92,11 +93,11 @@ class DefaultGroup:
         c10d._unpickler = lambda file: (PeerUnpickler if self._has_framework() else unpickler)(file)  # type: ignore[assignment]
 
     def hide_until_named(self, condition: Callable[[], object]) -> None:
-        """Let `is_initialized` deny the group on a condition, until a framework that makes it calls `name_backend`."""
+        """Let `is_initialized` return false while `condition` holds, until a framework calls `name_backend`."""
         self._is_hidden = lambda: not self._is_named and condition()
 
     def name_backend(self, device: torch.device, asked: str | None = None) -> str:
-        """Let the group call itself as the backend that the framework would take, and return that name."""
+        """Set the backend name that the group reports to the one that the framework would choose, and return it."""
         self._is_named = True
         self._backend = asked or dist.Backend.default_device_backend_map.get(device.type, "gloo")
         if self._of_ranks is not None:
@@ -104,6 +105,7 @@ class DefaultGroup:
         return self._backend
 
     def _of_workers(self) -> dist.ProcessGroup | None:
+        """Return the default group that torch itself has stored, such as that of a sharded model's workers."""
         return self._stored.fget(c10d._world)
 
     def _choose(self) -> Any:
@@ -131,6 +133,7 @@ class DefaultGroup:
         c10d._register_process_group(name, group)
 
     def _describe(self, group: RankGroup) -> None:
+        """Enter a group's backend and member ranks into torch's tables."""
         backend = dist.Backend(self._backend)
         c10d._world.pg_map[group] = backend, self._store
         c10d._world.pg_backend_config[group] = str(c10d.BackendConfig(backend))
@@ -144,7 +147,7 @@ class DefaultGroup:
         return (self._world.has_other_ranks and not self._is_hidden()) or present.call is not None
 
     def _keeping_ranks(self, destroy: Callable[[Any], None]) -> Callable[..., None]:
-        """Return a `destroy_process_group` that leaves the group of all ranks, which a further training needs."""
+        """Return a `destroy_process_group` that spares the group of all ranks, which a later training needs."""
 
         @wraps(destroy)
         def destroy_process_group(group: Any = None) -> None:
@@ -158,7 +161,7 @@ class DefaultGroup:
         return destroy_process_group
 
     def _without_pickle(self, plain: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a collective for objects that lets a group of ranks encode them itself."""
+        """Wrap an object collective, so that it calls the `RankGroup` method of that name, which doesn't pickle."""
         group_index = [*inspect.signature(plain).parameters].index("group")
 
         @wraps(plain)
@@ -173,7 +176,7 @@ def _asking_group(plain: Callable[[Any], int]) -> Callable[..., int]:
     """Return a `get_rank` that asks a given group. torch would look up the default group's rank among its members."""
 
     @wraps(plain, assigned=("__name__", "__qualname__", "__doc__"))
-    def claim_rank(group: Any = None) -> int:  # by this name, see `PASSING_ON`
+    def claim_rank(group: Any = None) -> int:  # `PASSING_ON` recognizes this frame by its name
         return group.rank() if isinstance(group, RankGroup | ElasticProcessGroup) else plain(group)
 
     return claim_rank

@@ -58,7 +58,7 @@ def divides_loop(world: World) -> bool:
 
 
 def _begin_parts(world: World, name: str) -> None:
-    """Note that each rank begins its part, so that a failure that may lose one is told."""
+    """Record that each rank begins its part of the call `name`, so that the user is warned if a rank then fails."""
     world.note_divided_work()
     loop = world.loop
     if loop is None or loop.engine.computes_alone or not loop.is_in_step:  # a sharded step is repeated with its parts

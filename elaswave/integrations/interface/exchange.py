@@ -42,15 +42,15 @@ FILES_MAX = 1000  # collectives outside of trainings whose values stay there, fo
 FILE_BYTES_MAX = 16 << 20
 SHARE_FILES_MAX = 100_000  # the same, once the ranks have divided an evaluation
 SHARE_BYTES_MAX = 256 << 20  # of all these files of a rank
-BLOCK_BYTES = 4096  # what a small file takes
+BLOCK_BYTES = 4096  # the disk space of a small file
 FIRST_POLL_S = 1e-3
-DIVIDED = "divided"  # in the journal, the key of the values of a collective in or behind an evaluation by shares
-ALL_HAVE_COME = {DIVIDED: None}  # there, the entry of a place at which the ranks have divided some work
+DIVIDED = "divided"  # the journal's key for a collective's values in or after an evaluation divided by rank
+ALL_HAVE_COME = {DIVIDED: None}  # the journal's entry for a place where the ranks have divided some work
 LACKS_SHARE = (
     "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
     "for a replacement"
 )
-OF_EVALUATION_MAX = 1 << 16  # bytes in the journal for one of its many collectives; of more, it has the shapes
+OF_EVALUATION_MAX = 1 << 16  # journal bytes per collective of an evaluation; larger values keep only their shapes
 
 
 def launched_rank() -> int:
@@ -113,7 +113,7 @@ def was_loop_divided(loop: Loop) -> bool:
 
 
 def note_divided_loop_after(stay: Stay) -> None:
-    """Leave a mark for later workers that the ranks divide their loops after this training."""
+    """Create a marker file that tells later workers that the ranks divide their loops after this training."""
     if (mark := _mark_of_division(stay)) is not None:
         with suppress(OSError):
             mark.parent.mkdir(exist_ok=True)
@@ -186,7 +186,7 @@ def barrier_in_training(loop: Loop) -> None:
 
 
 def have_all_come(loop: Loop, name: str, rank: Callable[[], int], size: int) -> bool:
-    """Meet the workers of a training in the call `name`, and return whether each of so many ranks has one.
+    """Wait for a training's workers at the call `name`, and return whether each of the `size` ranks has a worker.
 
     Only a true answer is recorded, so a replay gets false from the journal of an earlier release.
     """
@@ -321,7 +321,7 @@ class BeforeTraining:
         folder = run / FOLDER / str(next(self._numbers))
         paths = {rank: folder / str(rank) for rank in ranks}
         is_over = partial(_are_over, run, paths.values())
-        if arrival.is_spare() and not is_over():  # it may yet have to come for a failed worker
+        if arrival.is_spare() and not is_over():  # a standby may still have to take a failed worker's rank
             wait_for_rank(job, until=is_over)
         own_path = folder / str(launched_rank())
         if not (has_begun(run) or own_path.exists() or (arrival.is_spare() and is_over())):
@@ -338,8 +338,8 @@ class AfterTraining:
     """
 
     def __init__(self) -> None:
-        self._counts = Counter[int]()  # by the training that follows
-        self._divided_before = 0  # that training, if the ranks have divided an evaluation since the last one
+        self._counts = Counter[int]()  # the number of collectives so far, by the index of the next training
+        self._divided_before = 0  # that index, if the ranks have divided an evaluation since the last training
 
     def begin_share(self, stay: Stay) -> None:
         """Note that the ranks divide an evaluation, so that later collectives raise an error if a rank is missing."""

@@ -23,7 +23,7 @@ _numbers = itertools.count(1)
 
 
 def seed_of_job(own: int) -> int:
-    """Return the seed for the script's next training: `own`, but in a new worker the one that the others had here.
+    """Return the seed for the script's next training: `own`, or in a new worker the one that the first workers used.
 
     Every worker must call this equally often.
     """
@@ -31,7 +31,7 @@ def seed_of_job(own: int) -> int:
     if folder is None or not is_worker():
         return own
     path = folder / FILE.format(number=next(_numbers))
-    has_joined = this_worker.epoch >= 0
+    has_joined = this_worker.epoch >= 0  # the membership epoch is negative until then
     if not (this_worker.has_joined_late if has_joined else arrival.is_late()):
         outages.attempt(lambda: write_file(path, str(own)), None)
         return own

@@ -74,10 +74,10 @@ LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` it
 
 _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
-is_hiding_deferred = False  # until an Accelerator is made: only another package has imported accelerate
+is_hiding_deferred = False  # true until an Accelerator is made, if only another package has imported accelerate
 unedited_script = ""  # name of a script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
 _is_world_installed = False
-_is_size_declared = False  # a process without a launcher has the steps of several workers, and shows their number
+_is_size_declared = False  # this process has no launcher, but does the work of several workers and reports their number
 _is_announced = False  # the user has been told about `unedited_script`
 
 
@@ -227,7 +227,7 @@ def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:
-    """Raise NotElastic if a training that has just ended did not take place in the job, but in each worker alone.
+    """Raise NotElastic if a finished training has bypassed the job, so that each worker has trained on its own.
 
     `package` and `entry` name the framework and its class in the message.
     """
@@ -275,7 +275,7 @@ def release_job(job: Job) -> None:
 
 
 def _end_script() -> None:
-    """End the held job at the script's end, and see whether the ranks have finished what was left to them."""
+    """End the held job at the script's exit, and warn if a failed rank may have left work unfinished."""
     _release_held_job()
     if (stay := current_stay()) is not None and getattr(sys, "last_value", None) is None:
         world.tasks.review_at_exit(stay)
@@ -301,7 +301,7 @@ def _release_held_job() -> None:
 
 
 PATIENCE_S = 12 * 3600.0  # longest time that a process waits for another one, which may download for hours
-MAIN_TIMEOUT_S = 60.0  # after which a worker that is so far ahead of the main one acts in its place
+MAIN_TIMEOUT_S = 60.0  # how long a worker waits for the main one before it acts in its place
 POLL_S = 0.05
 PREPARED_FOLDER = "prepared"  # in the run folder
 
@@ -350,7 +350,7 @@ _loading = threading.local()
 def _one_loader_at_a_time(*, everywhere: bool) -> Iterator[None]:
     """Let the processes that load data run a block one after the other, each as the main worker.
 
-    They come to it unequally often, and any of them may be the first to need what the main one would have prepared.
+    They enter it different numbers of times, and any of them may be the first to need what the block prepares.
     """
     run = current_run_folder()
     if run is None or getattr(_loading, "has_lock", False):

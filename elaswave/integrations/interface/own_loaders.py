@@ -48,14 +48,14 @@ class LoaderHook:
         return call()
 
     def for_script(self) -> Any:
-        """Make the loader again, in place of the one that the script holds."""
+        """Call the script's function again, with the random states of the framework's call, and return its loader."""
         with restoring(GLOBAL_GENERATORS):
             for generator, state in zip(GLOBAL_GENERATORS, self._random_states, strict=True):
                 set_state(generator, state)
             return self._make()
 
     def for_job(self) -> Any:
-        """Make a further loader, of which the script keeps no trace."""
+        """Make a further loader for the job, and undo what that call stores in the script's objects."""
         undo = self._mark()
         try:
             return unread_copy(self.for_script())
@@ -71,7 +71,7 @@ def unread_copy(loader: Any) -> Any:
     """Return a shallow copy of a loader and of its stream, so that an iteration counts no epoch in the given ones."""
     copied = _shallow_copy(loader)
     if isinstance(copied, DataLoader):
-        vars(copied)["_iterator"] = None  # processes that persist know their rank
+        vars(copied)["_iterator"] = None  # persistent loader processes would keep their old rank
     if has_stream(copied):
         vars(copied)["dataset"] = _shallow_copy(loader.dataset)
     return copied
@@ -133,7 +133,7 @@ def sampler_of_present_rank(loader: Any) -> DistributedSampler | None:
 
 
 def _is_new_worker() -> bool:
-    """Return whether this process runs code that the other workers have behind them."""
+    """Return whether this process runs code that the other workers have already finished."""
     if (job := world.job_in_training) is not None:
         return Runtime(job).is_catching_up
     return arrival.is_late() if (stay := world.stay) is None else not stay.has_state

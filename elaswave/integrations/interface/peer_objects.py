@@ -47,6 +47,7 @@ def _load_storage(data: bytes) -> Any:
 
 
 def _is_allowed(found: Any) -> bool:
+    """Return whether a global may be unpickled: a dtype, safe global, error, path or torch checkpoint record."""
     if isinstance(found, torch.dtype) or any(found is safe for safe in torch.serialization.get_safe_globals()):
         return True
     if not isinstance(found, type):

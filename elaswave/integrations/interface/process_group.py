@@ -102,7 +102,7 @@ class _Present(threading.local):
 
 
 class _Unfitting(BaseException):
-    """Leaves a framework's code with parts that don't fit its buffers; no handler may take it for an error."""
+    """Carries gathered parts that don't fit a framework's buffers out of its code, past any `except Exception`."""
 
 
 present = _Present()
@@ -121,8 +121,8 @@ def calling(call: FrameworkCall) -> Iterator[None]:
 def run_collective(world: World, call: FrameworkCall, collective: Callable[[Any], Any], value: Any) -> Any:
     """Run a framework's own `collective` on a value, and return its result.
 
-    Two results fit no process group. A worker that has seen all batches of an evaluation gets its own value alone. And
-    the parts of an epoch's last batches are joined as they are, if the call `takes_uneven_parts`.
+    In two cases the framework's buffers don't fit, and its code is bypassed. A worker that has seen all batches of an
+    evaluation gets only its own value. Parts of different sizes are concatenated, if the call `takes_uneven_parts`.
     """
     if world.place is Place.ALONE:
         return world.gather(call.name, value)[0]
@@ -166,6 +166,7 @@ class RankGroup(_AnyGroup):
         return c10d._world.pg_names.get(self, "")
 
     def claim_rank(self) -> int:
+        """Return this worker's rank within the group; see `World.claim_rank`, which may wait."""
         if self._ranks is None:
             return self._world.claim_rank()
         return self._ranks.index(self._world.rank) if len(self._ranks) > 1 else 0
@@ -194,16 +195,17 @@ class RankGroup(_AnyGroup):
     # -- values of the members ---------------------------------------------------------------------------------
 
     def _check_has_ranks(self, operation: str) -> None:
+        """Raise NotElastic if an operation needs other ranks, but the script sees a single process here."""
         if self._world.size < self._world.job_size and operation not in SERVED_ALONE:
             raise NotElastic("a collective", f"dist.{operation}", *SEES_ONE_PROCESS)
 
     def _check_room(self, outputs: Sequence[Any]) -> None:
-        """Raise NotElastic if the caller has a place for each rank, where only this worker gives a value."""
+        """Raise NotElastic if the caller has passed several outputs, but this worker is the group's only member."""
         if self.size() == 1 < len(outputs):
             raise NotElastic("a collective", "a gather", *AFTER_EVALUATION)
 
     def _begin(self, operation: str) -> str:
-        """Check who calls an operation, and return the name by which the script knows it."""
+        """Raise NotElastic if this group can't serve the caller; else return the operation's name for messages."""
         if module := asking_parallelism():
             raise NotElastic("the default process group", module, *OWN_GROUP_REFUSAL)
         self._check_has_ranks(operation)
@@ -214,7 +216,7 @@ class RankGroup(_AnyGroup):
         return f"dist.{operation}" if call is None else call.name
 
     def _of_all(self, operation: str, value: Any, *, needs_all: bool = True) -> list[Any]:
-        """Return the values of the members. Without `needs_all`, that is one value if it covers all ranks' data."""
+        """Gather a value from each member. Without `needs_all`, a worker with all ranks' data may get only its own."""
         name = self._begin(operation)
         if self._ranks is not None:
             return self._of_some(name, value, [*self._ranks])
@@ -240,6 +242,7 @@ class RankGroup(_AnyGroup):
         return [of_all[rank][1] for rank in ranks]
 
     def _of_root(self, operation: str, value: Any, root: int) -> Any:
+        """Broadcast a value from the member `root`, and return it."""
         if self._ranks is None:
             return self._world.broadcast(self._begin(operation), value, root)
         return self._of_all(operation, value)[root]
@@ -249,6 +252,7 @@ class RankGroup(_AnyGroup):
         return _reduced(operation, [part.to(tensor.device) for part in parts], opts)
 
     def _gathered(self, operation: str, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Gather a tensor from each member; raise `_Unfitting` if `run_collective` is to join uneven parts."""
         parts = self._of_all(operation, tensor.detach())
         takes_uneven_parts = present.call is not None and present.call.takes_uneven_parts
         is_filled_up = self._world.may_have_smaller_batch and all(part.numel() for part in parts)
@@ -257,9 +261,9 @@ class RankGroup(_AnyGroup):
         return parts
 
     def _for_this_rank(self, output: torch.Tensor, parts: Tensors) -> torch.Tensor:
-        """Return this rank's among the parts that a member has for each. In a backward pass, these are gradients."""
+        """Pick this rank's part from a list with one per rank. A gradient is fitted to the rows of `output`."""
         part = parts[self.rank()].to(output.device)
-        if torch._C._current_graph_task_id() == -1:
+        if torch._C._current_graph_task_id() == -1:  # not in a backward pass
             return part
         self._world.check_gathered_gradients()
         return gradient_for(output, part)

@@ -1,4 +1,4 @@
-"""Follows what a script leaves to certain ranks where no replacement would repeat it, as after a training."""
+"""Tracks work that a script gives to certain ranks and no replacement would repeat, to warn if one of them fails."""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -34,18 +34,18 @@ class RankTasks:
     def __init__(self) -> None:
         self.on_open: Callable[[], None] = lambda: None
         self._workers_by_warning = dict[str, set[str]]()
-        self._witness_ids: Sequence[str] = ()  # a worker that joins later knows of no task
-        self._open_in_step = -1  # between its batches, the workers don't meet
+        self._witness_ids: Sequence[str] = ()  # the workers that may warn; one that joins later knows of no task
+        self._open_in_step = -1  # the step among whose batches a task began; the workers don't meet there
 
     def note(self, worker_ids: Sequence[str], warning: str, witness_ids: Sequence[str] = ()) -> None:
-        """Note that these workers begin a task, and what a witness is to tell if one of them fails."""
+        """Record that these workers begin a task. If one fails, the first surviving witness logs `warning`."""
         self._witness_ids = witness_ids
         if not self.are_open:
             self.on_open()
         self._workers_by_warning.setdefault(warning, set()).update(worker_ids)
 
     def note_all(self, loop: Loop | None, stay: Stay | None, warning: str) -> None:
-        """Note that all workers begin a task, unless this one only follows them."""
+        """Record that all workers begin a task, unless this worker is only catching up with the others."""
         if loop is not None and not loop.is_catching_up:
             self.note(loop.workers.ids, warning, loop.workers.ids)
             self._open_in_step = loop.member.step if loop.status.is_computing else -1
@@ -57,21 +57,21 @@ class RankTasks:
         return bool(self._workers_by_warning)
 
     def review_in(self, loop: Loop) -> None:
-        """Review the tasks at the start of a batch, unless some have begun among the batches of this step."""
+        """At the start of a batch, warn of tasks whose worker has failed, unless a task began in this very step."""
         if loop.member.step != self._open_in_step:
             view = loop.member.client.newest_view
             teller_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
             self._review(view, tells=teller_id == loop.workers.own_id)
 
     def review_at_exit(self, stay: Stay) -> None:
-        """Wait at the script's end until the other workers have come there, too, or have failed."""
+        """At the script's end, wait for the other workers, and warn of tasks whose worker has failed."""
         if self.are_open and stay.has_state:
             with suppress(DeadlineExceeded):
                 main_tasks.meetings(stay).barrier()
             self._review(stay.client.newest_view, tells=main_tasks.takes_lead(stay))
 
     def _review(self, view: View, *, tells: bool) -> None:
-        """Forget the tasks, now that all workers have met; the one that `tells` warns of any that may be incomplete."""
+        """Clear the tasks, as all workers have met. With `tells`, first warn of those whose worker has failed."""
         for warning, worker_ids in self._workers_by_warning.items():
             if tells and any(has_failed(worker_id, view) for worker_id in worker_ids):
                 worker_log.warning(warning)

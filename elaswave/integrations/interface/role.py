@@ -29,7 +29,7 @@ class Role:
         self._is_main: bool | None = None
         self._job: Callable[[], Job | None] = lambda: None
         self._on_takeover: Callable[[], Callable[[], None] | None] = lambda: None
-        self._acts_as_main = False  # for the time of one task
+        self._acts_as_main = False  # within `working_alone(as_main=True)`
 
     def follow_job(self, job: Job, on_takeover: Callable[[], None] | None = None) -> None:
         """Let a job decide this worker's role, also after its training. Both arguments are held only weakly.
@@ -77,7 +77,7 @@ class Role:
         return write_sandbox.is_sandboxed()
 
     def is_script_asking(self) -> bool:
-        """Return whether the script, and not a framework, has asked the question that is being answered."""
+        """Return whether the script, and not a framework, is the caller that asks for the rank or role."""
         return successor.is_script_asking()
 
     def as_attribute(self) -> int:
@@ -104,7 +104,7 @@ class Role:
         Another worker waits, and gets false only when the main worker has done the task. Without `do_all_wait`, only
         the worker that is next in line waits.
         """
-        self.is_main()
+        self.is_main()  # for its side effect: it updates the role, and may run the takeover callback
         main_tasks.claim(do_all_wait=do_all_wait)
         is_main = self.is_main()
         if self._acts_as_main:

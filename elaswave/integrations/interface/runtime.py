@@ -104,7 +104,7 @@ class Runtime:
         loop.replayed.needs_batches &= replays_batches
 
     def vouch_for(self, kept_object: Any) -> None:
-        """Say that a kept object's state can always be sent, so that the job doesn't take it for a trial."""
+        """Declare that a kept object's state can always be sent to new workers, so that the job doesn't check it."""
         self._loop.kept.vouch_for(kept_object)
 
     def follow_monitors(self, is_monitored: Callable[[str | None], bool]) -> None:
@@ -188,7 +188,7 @@ class Runtime:
         return batch is END_OF_ROUND
 
     def reseed(self, step: Step) -> None:
-        """Seed the generators as at the start of a step, after work in which the workers have drawn differently."""
+        """Seed the generators as at the start of a step, after work that has left them different on each worker."""
         self._loop.seed_generators(step.number, BEFORE_BATCHES)
 
     def seed_as_batch(self, step: Step, number: int) -> None:
@@ -219,7 +219,7 @@ class Runtime:
 
     @property
     def is_own_batch(self) -> bool:
-        """Whether the present batch is in this worker's share, and not another's that it repeats."""
+        """Whether the present batch is assigned to this worker, and is not another worker's that it repeats."""
         return self._loop.assignment.is_own
 
     @property
@@ -298,12 +298,12 @@ class Runtime:
         return bool(self._member.restart.checkpoint or self.config.checkpoint.resume)
 
     def may_load_by_rank(self, position: Position | None, models: Sequence[nn.Module]) -> bool:
-        """Return whether the training's data may see the ranks. A run that has begun otherwise keeps its order."""
+        """Return whether data loading may see the ranks: in a new run, or in a resumed one that began that way."""
         saved = self.marks_of_run(position, models)
         return saved is None or BY_RANK_KEY in saved
 
     def marks_of_run(self, position: Position | None, models: Sequence[nn.Module]) -> Position | None:
-        """Return the marks of the run that the training resumes; None for a new one.
+        """Return the saved entries that say which rules the resumed run has followed; None for a new run.
 
         `position` is that of the framework's checkpoint from which the training resumes, if any.
         """

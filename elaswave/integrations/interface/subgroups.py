@@ -29,8 +29,8 @@ class Subgroups:
     def join(self, ranks: Sequence[int], *, is_sharded: bool) -> bool:
         """Note that the script makes a group of some ranks, and return whether this rank is among them.
 
-        Raises NotElastic if ranks won't be real. Libraries make groups that a sharded model never uses, so there only
-        the use is refused.
+        Raises NotElastic unless the loop is one of Accelerate or Fabric, where each rank has its own worker. With a
+        sharded model only the group's use is refused, as libraries make groups there that they never use.
         """
         if len(ranks) > 1 and not (self._world.has_script_loop or is_sharded):
             raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)

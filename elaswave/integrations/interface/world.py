@@ -47,7 +47,7 @@ WHILE_LOADING = (
 class World:
     """The world size, rank and collectives that a script sees.
 
-    `on_difference` gets the reason why a result isn't torchrun's, and raises or tells it.
+    `on_difference` gets an error that says why a result differs from torchrun's, and raises or logs it.
 
     Attributes:
         resumed_size: the world size of the run that a training continues, if its checkpoint names one.
@@ -75,7 +75,7 @@ class World:
         self.without_barriers = self.barriers.skipped
         self._pid = os.getpid()
         self._thread = threading.local()
-        self._evaluations = set[object]()  # a mark for each that is under way
+        self._evaluations = set[object]()  # a token for each open `evaluating` context
         self._notices = Notices(log)
         self.imitated: ImitatedRank | None = None
 
@@ -150,6 +150,7 @@ class World:
         return self.as_rank(ImitatedRank(rank, self._gather_while_loading, is_loading=True))
 
     def _gather_while_loading(self, name: str, value: Any) -> list[Any]:
+        """Serve a collective during data loading: repeat this rank's value for all, and report that difference."""
         if name != "barrier":
             self._on_difference(NotElastic("a collective", name, *WHILE_LOADING))
         return [value] * self.job_size
@@ -182,7 +183,7 @@ class World:
         return this_worker.is_unedited and is_before and has_all
 
     def rank_for_early_work(self, *, waits: bool = True) -> int | None:
-        """Return the rank whose part this worker does of work before the first training; None if it isn't divided.
+        """Return the rank whose part of the work this worker does before the first training; None if undivided.
 
         A replacement does that part again, so a standby `waits` here for its rank.
         """
@@ -315,13 +316,13 @@ class World:
             return Place.BATCH
         loop = self.loop
         if self._evaluations or (loop is not None and loop.status.is_computing and loop.status.open_batch is None):
-            return Place.ALONE  # the latter loads a batch, which must be the same on every worker
+            return Place.ALONE  # in the second case a batch is being loaded, which must be the same on every worker
         is_in_batch = loop is not None and (loop.status.open_batch is not None or loop.script.will_put_back)
         return Place.BATCH if is_in_batch else Place.OUTSIDE
 
     @property
     def may_have_smaller_batch(self) -> bool:
-        """Whether this is a batch of an epoch's last step, where the frameworks would have made all equally large."""
+        """Whether this is a batch of an epoch's last step, which the stock frameworks would have padded."""
         loop = self.loop
         step = loop.present_step if loop is not None and loop.status.is_computing else None
         return step is not None and step.ends_epoch and self.imitated is None
@@ -388,7 +389,7 @@ class World:
     def _own_rank(self, *, is_main: bool) -> int:
         """Return this worker's rank outside of batches, where the main worker is rank 0.
 
-        A replacement of rank 0 swaps ranks with the main worker.
+        A replacement of rank 0 swaps ranks with the main worker. Each `or 1` keeps other workers from reporting rank 0.
         """
         if is_main:
             return 0
@@ -435,7 +436,7 @@ class World:
         return sorted(self.collectives.exchange_outside(name, self.rank, None, None) or range(self.size))
 
     def claim_last_task(self) -> bool:
-        """Return whether this worker is to do what the last rank does. If that has no worker, the main one is."""
+        """Return whether this worker is to do the last rank's work. The main worker does it if a rank is missing."""
         place = self.place
         if place is Place.ALONE or (place is Place.OUTSIDE and self._num_ranks_present != self.job_size):
             return self._role.claim_main_task()
@@ -466,7 +467,7 @@ class World:
 
     @property
     def _num_ranks_present(self) -> int:
-        """The number of ranks that come to this place outside of batches; real ones do, also after a failure."""
+        """The number of ranks that reach this place outside of batches, including those that are being replaced."""
         if (loop := self.loop) is not None:
             return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
         return arrival.launched_workers() if (stay := self.stay) is None else len(stay.worker_ids)
@@ -482,7 +483,7 @@ class World:
 
     def broadcast(self, name: str, value: Any, source: int) -> Any:
         values = self.collectives.collect(name, value, source=source)
-        return values[source % len(values)]
+        return values[source % len(values)]  # the list may hold only the source's value
 
     def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
         """Exchange a list with the present workers, and return the lists by rank.
@@ -502,7 +503,7 @@ class World:
         return self.collectives.has_gathered
 
     def expect_collective_in_backward(self) -> None:
-        """Keep the workers' group free in this step's backward passes, as a collective may come there."""
+        """Stop overlapping this step's gradient reduction with backward passes, which may call a collective."""
         loop = self.loop
         if loop is None or self.imitated is not None or loop.is_catching_up or not loop.engine.computes_alone:
             return

@@ -95,7 +95,8 @@ def saved_parameters(model: Any) -> list[nn.Parameter]:
     }
     if None in selected:  # PEFT has computed a tensor, and it is unknown from which
         return [*model.parameters()]
-    embeddings = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))  # the caller may ask
+    # `save_embedding_layers` may ask for these.
+    embeddings = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
     saved = {parameter for name, parameter in parameters.items() if name in selected or parameter.requires_grad}
     saved.update(*(layer.parameters() for layer in embeddings))
     return [parameter for parameter in model.parameters() if parameter in saved]
@@ -113,7 +114,7 @@ def _save_pretrained(job: Job, task: JointTask, model: Any, /, *args: Any, **opt
     if not any(isinstance(value, DTensor) for value in (model.state_dict() if state is None else state).values()):
         save(model, *args, **options)
         return
-    if "is_main_process" in options:  # the script has asked before the gathers, in which that worker may fail
+    if "is_main_process" in options:  # the script computed it before the gathers, during which the main worker may fail
         options["is_main_process"] = True
     write = partial(save, model, *args, **options)
     if state is None:
@@ -137,7 +138,7 @@ def _merge_and_unload(job: Job, model: Any, /, *args: Any, **options: Any) -> An
 def _check_all_call(job: Job, method: str) -> None:
     """Raise LaunchError unless all workers call `method` here."""
     try:
-        job.on_main(lambda: None)
+        job.on_main(lambda: None)  # this raises unless all workers come here
     except LaunchError as error:
         why = "as each has only a shard of the model: call it outside of `if`. Only the main one writes"
         raise LaunchError(f"with FSDP or ZeRO, all workers must call {method}, {why}") from error

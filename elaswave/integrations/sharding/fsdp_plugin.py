@@ -35,7 +35,7 @@ CHANGED_LATE = "the fsdp_plugin was read when the Accelerator was made, so later
 
 
 class ShownPlugin:
-    """The plugin that a script finds for its sharding: the `given` one, or else one with the same options."""
+    """The FSDP plugin that a script sees in Accelerate's state: the `given` one, or one built from `sharding`."""
 
     def __init__(self, sharding: Sharding, given: Any = None) -> None:
         self._plugin = given or _plugin_for(sharding)
@@ -45,11 +45,12 @@ class ShownPlugin:
         self._options = dict(vars(self._plugin))
 
     def show(self) -> None:
+        """Put the plugin into Accelerate's shared state, where scripts look for it."""
         _patch_accelerator()
         AcceleratorState._shared_state[FSDP_PLUGIN] = self._plugin
 
     def note_sharded(self, model: Any) -> None:
-        """Name a model's blocks in the plugin, as Accelerate does, and tell what differs from its sharding."""
+        """Enter a sharded model's block classes in the plugin, as Accelerate does; warn of options changed too late."""
         world.tell(OWN_WRAPPING)
         if names := [name for name, value in self._options.items() if getattr(self._plugin, name) != value]:
             world.tell(CHANGED_LATE.format(names=", ".join(names)))
@@ -92,8 +93,10 @@ def _plugin_for(sharding: Sharding) -> Any:
 
 @cache
 def _patch_accelerator() -> None:
+    """Patch `Accelerator`, once, so that three of its methods skip their own code for FSDP2; see `FSDP_STATE`."""
     FSDP_STATE.check()
-    kind: Any = Accelerator.__mro__[-2]  # in an unedited script, the name leads to the elastic subclass
+    # Accelerate's own class; in an unedited script, the name `Accelerator` means the elastic subclass.
+    kind: Any = Accelerator.__mro__[-2]
     for name in ("prepare", "clip_grad_norm_"):
         setattr(kind, name, _hiding_plugin(getattr(kind, name)))
     no_sync = kind.no_sync
@@ -101,7 +104,7 @@ def _patch_accelerator() -> None:
 
 
 def _hiding_plugin(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a method in `without_plugin`. The frame of contextlib's decorator would count as a collective's caller."""
+    """Wrap a method in `without_plugin`. contextlib's decorator won't do: it would count as a collective's caller."""
 
     @wraps(method)
     def call(*args: Any, **more: Any) -> Any:

@@ -32,7 +32,8 @@ from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
 from elaswave.script.variables.objects import is_of_script
 
-CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)  # are never called
+# These have no `forward`, so they can't be blocks.
+CONTAINERS = (nn.ModuleList, nn.ModuleDict, nn.ParameterList, nn.ParameterDict)
 OWN_STEP = (
     "{name}.step is first tried on small parameters, and then gets plain tensors in place of the sharded ones, so that "
     "its results don't depend on the number of workers; see docs/sharded.md#optimizers"
@@ -40,13 +41,14 @@ OWN_STEP = (
 
 
 _meshes = WeakKeyDictionary[Job, tuple[DeviceMesh, Groups | None]]()
-input_casts = WeakKeyDictionary[nn.Module, RemovableHandle]()  # of whole models that compute in bfloat16
+# The hooks that cast the inputs of unsharded models to bfloat16.
+input_casts = WeakKeyDictionary[nn.Module, RemovableHandle]()
 
 
 def job_for_sharded_models(seed: int | None) -> Job:
     """Return the job of the script's sharded models, joining one for the first of them.
 
-    A sharded model needs all workers as long as the script uses it, so its job is that of all later sharded ones.
+    A sharded model needs all workers as long as the script uses it, so all later sharded models share its job.
     """
     job = launched.held_job()
     return job if job is not None and job in _meshes else launched.hold_job(None, seed)
@@ -158,7 +160,7 @@ def use_masters(optimizers: Iterable[Any]) -> None:
     """Give optimizers the master weights of the unsharded parameters that they were made for."""
     for optimizer in optimizers:
         for group in optimizer.param_groups:
-            if any(map(master_of, group["params"])) and hasattr(optimizer, "eval"):
+            if any(map(master_of, group["params"])) and hasattr(optimizer, "eval"):  # such as a schedule-free one
                 reason = "changes the weights in train() and eval(), but ZeRO-1 and 2 gather them only after its step"
                 remedy = "use ZeRO-3 or FSDP, or another optimizer"
                 raise NotElastic("optimizer", type(optimizer).__name__, reason, remedy)
@@ -170,7 +172,7 @@ def use_masters(optimizers: Iterable[Any]) -> None:
 
 
 def tell_of_own_steps(optimizers: Iterable[Any]) -> None:
-    """Tell a script that has written the `step` of a sharded model's optimizer what that method will see."""
+    """Warn a script whose own code defines an optimizer's `step` that this method won't get the sharded tensors."""
     for kind in map(type, optimizers):
         if is_of_script(getattr(kind.step, "__module__", "")):
             launched.world.tell(OWN_STEP.format(name=kind.__name__))

@@ -91,7 +91,7 @@ class DeepSpeedSchedule(LRScheduler):
 
     def get_lr(self) -> list[Any]:
         schedule = SCHEDULES[self.name](**self.options)
-        return [schedule.rate(self.last_epoch - 1, float(rate)) for rate in self.base_lrs]
+        return [schedule.rate(self.last_epoch - 1, float(rate)) for rate in self.base_lrs]  # DeepSpeed counts from -1
 
 
 def make_optimizer(

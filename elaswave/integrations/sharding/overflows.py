@@ -26,7 +26,7 @@ def skip_overflows(optimizer: Any, job: Job, sharding: Sharding) -> None:
     ZERO_OVERFLOWS.check()
     plain_step = optimizer.step
 
-    @wraps(plain_step)  # a scheduler has marked it
+    @wraps(plain_step)  # keeps the attribute by which a scheduler marks `step`
     def step(closure: Any = None) -> None:
         if optimizer.gradient_state.sync_gradients:
             optimizer._is_overflow = _has_overflow(optimizer, job)

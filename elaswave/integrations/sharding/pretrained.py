@@ -55,7 +55,7 @@ MODELS = "transformers.modeling_utils"
 CONVERSIONS = "transformers.core_model_loading"
 TENSOR_DATA = vars(torch._C.TensorBase)["data"]
 
-_awaited: Sharding | None = None  # the script has asked for it, and no model has been sharded since
+_awaited: Sharding | None = None  # the sharding that the script has asked for, until a model is sharded
 _is_saving = False
 
 
@@ -100,7 +100,7 @@ def _watch_conversions() -> None:
 
 @contextmanager
 def spilling_conversions() -> Iterator[None]:
-    """Move the weights that `save_pretrained` converts back to temporary files, in this context."""
+    """In this context, move the weights that `save_pretrained` converts to their stored form into temporary files."""
     global _is_saving
     _is_saving = True
     try:
@@ -200,6 +200,7 @@ def _store_for_node(weight: torch.Tensor) -> torch.Tensor:
 
 @cache
 def _folder_of_node() -> Path:
+    """Return the folder for converted weights that this job's processes on a node share."""
     job = hashlib.sha256(os.fsencode(current_run_folder() or "")).hexdigest()[:12]
     return write_sandbox.shared_folder(f"weights-{job}")
 

@@ -30,7 +30,7 @@ from elaswave.job import Job, loop_of
 from elaswave.state.checkpoint import storage
 from elaswave.state.mapped_tensors import spill
 
-Owners = Mapping[str, nn.Module | Optimizer]  # of states, by the key that these have in a checkpoint
+Owners = Mapping[str, nn.Module | Optimizer]  # models and optimizers, by the key of their state in a checkpoint
 
 
 # -- whole tensors -------------------------------------------------------------------------------------------------
@@ -54,7 +54,7 @@ def write_on_main(job: Job, state: Any, write: Callable[[Any], object], *, in_bf
                     write(whole_state)
             return is_receiver
 
-        if job.on_main(write_gathered) is not False:
+        if job.on_main(write_gathered) is not False:  # on False, gather again for the new main worker
             return
 
 
@@ -95,7 +95,7 @@ def _shard_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
         chain.from_iterable(group["params"] for group in groups)
         for groups in (state["param_groups"], optimizer.param_groups)
     )
-    parameter_of = dict(zip(keys, parameters, strict=False))  # torch says how they differ
+    parameter_of = dict(zip(keys, parameters, strict=False))  # torch itself reports a difference in length
     state["state"] = {
         key: {name: _shard_like(value, parameter_of.get(key)) for name, value in values.items()}
         for key, values in state["state"].items()

@@ -139,6 +139,7 @@ def adopt(model: Any) -> DeviceMesh:
     transformers leaves FSDP2 out if there is only one group.
     """
     model.load_state_dict({}, strict=False)  # only by this does FSDP2 find the parameters that loading has replaced
+    # `save_pretrained` gets gathered weights and runs on one worker, so it must neither gather nor wait.
     model.gather_sharded_state_dict_for_save = lambda _, state, *__, **___: state
     model.barrier_after_gathered_checkpoint_save = lambda *_: None
     return model._mesh_manager.get_mesh("fsdp")

@@ -168,6 +168,7 @@ def show_parameters(model: nn.Module, engine: ShardedEngine) -> None:
 
 
 def _status(parameter: nn.Parameter) -> Any:
+    """Return a parameter's `ds_status`: DeepSpeed's value for whether it is gathered at present."""
     statuses = import_module(PARTITIONING).ZeroParamStatus
     return statuses.AVAILABLE if is_gathered(parameter) else statuses.NOT_AVAILABLE
 

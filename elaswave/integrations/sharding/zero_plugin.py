@@ -58,7 +58,7 @@ def fill_sizes(plugin: Any, objects: Sequence[Any], workers: int, *, splits_batc
     of_zero: dict[str, Any] = {"stage3_gather_16bit_weights_on_model_save": False}
     for config in (getattr(given, "config", None) for given in objects if isinstance(given, nn.Module)):
         if width := getattr(config, "hidden_size", None):
-            of_zero["reduce_bucket_size"] = width * width
+            of_zero["reduce_bucket_size"] = width * width  # Accelerate's own formulas
             of_zero["stage3_prefetch_bucket_size"] = int(0.9 * width * width)
             of_zero["stage3_param_persistence_threshold"] = 10 * width
     fill_auto(plugin, of_zero, "zero_optimization.")

@@ -34,13 +34,13 @@ def _withdraw(checkpoint: str) -> None:
 
 
 class Checkpoints:
-    """Saves and loads by torchtitan's `manager`, whose data loader is the `stream` from now on."""
+    """Saves and loads through torchtitan's checkpoint `manager`, with `stream` in place of its data loader."""
 
     def __init__(self, manager: Any, job: Job, stream: RankStream, dims: ParallelDims) -> None:
         self._manager = manager
         self._job = job
         self._stream = stream
-        self._sharers = dims.tp * dims.cp  # of a loader
+        self._sharers = dims.tp * dims.cp  # the number of ranks that share a loader
         self._experts = dims.ep
         self._loaders = dict[str, Any]()
         self._position: dict[str, Any] | None = None
@@ -60,6 +60,7 @@ class Checkpoints:
         position = self._position if self._position and self._position["step"] == step else None
         if position and position.pop(EXPERTS, 1) != self._experts and starts_as_main():
             log.info(NOW_DIVIDED)
+        # A position's "place" is (epoch, batch).
         self._stream.start_at(position["place"][1] if position else step * batches_per_step, self._loaders)
         return {**position, "place": tuple(position["place"]), "stream": self._stream.bookmarks} if position else step
 
@@ -89,7 +90,8 @@ class Checkpoints:
         own_loaders = range(dist.get_rank() // self._sharers, self._stream.num_loaders, teams)
         manager.states[DATALOADER] = self._stream.stored(own_loaders, position["place"][1])
         manager.states[POSITION] = json.dumps({**position, EXPERTS: self._experts})
-        if dist.get_rank() == 0 and not Runtime(self._job).is_catching_up:  # the others write only by its plan
+        # The other ranks write only after rank 0 has made the plan.
+        if dist.get_rank() == 0 and not Runtime(self._job).is_catching_up:
             Runtime(self._job).confirm_owner()
             _withdraw(manager._create_checkpoint_id(step))
         manager.save(step, last_step=is_last)
@@ -99,7 +101,7 @@ class Checkpoints:
         """Save a step unless it is the newest checkpoint, and return the text that tells the user how to resume."""
         manager = self._manager
         if manager._find_load_step() != step:
-            manager.interval = 1
+            manager.interval = 1  # so that this step is due
             self.save(step)
         return f"The same command resumes from {manager._create_checkpoint_id(step)}"
 

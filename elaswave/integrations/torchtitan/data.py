@@ -86,8 +86,8 @@ class RankStream(Stream, IterableDataset):
         self.bookmarks = dict[str, Any]()
         self.loading_s = 0.0
         self._readers = dict[int, Reader]()
-        self._unsent = dict[str, Piece]()  # by rank, whole texts in the order in which they are reported
-        self._arriving = set[str]()  # ranks of which the last step has brought a piece
+        self._unsent = dict[str, Piece]()  # by rank, the loader states that are still to be reported, in order
+        self._arriving = set[str]()  # the ranks of whose state a piece arrived in the last step
         self._oversized_at = dict[int, int]()  # by rank, the batches read when its state was last too large to share
 
     def __iter__(self) -> Iterator[Any]:
@@ -101,7 +101,7 @@ class RankStream(Stream, IterableDataset):
         """
         if position not in self._batches:
             began_s = SYSTEM.monotonic()
-            count, rank = divmod(position[1], self.num_loaders)
+            count, rank = divmod(position[1], self.num_loaders)  # a position is (epoch, batch)
             reader = self._reader_at(rank, count)
             is_due = count - max(self._bookmark_of(rank)[0], self._oversized_at.get(rank, 0)) >= REPORT_EVERY
             is_due &= str(rank) not in self._unsent and str(rank) not in self._arriving
@@ -240,6 +240,7 @@ class RankStream(Stream, IterableDataset):
 
 
 def _partial_key(rank: str) -> str:
+    """Return the key in `bookmarks` for a rank's loader state of which only a part has arrived."""
     return f"{rank} in part"
 
 

@@ -102,7 +102,7 @@ class Trainer(PlainTrainer):
         with patch.object(utils, "get_local_device", lambda: job.device):  # GPUs may have other indices by now
             super().__init__(adapted)
         self.config.training.global_batch_size = self._batches_per_step * config.training.local_batch_size
-        self.optimizers.param_groups[0]["params"] = []  # it only calls its hooks, and the optimizers in it
+        self.optimizers.param_groups[0]["params"] = []  # this container only calls its hooks and the optimizers in it
 
     def init_distributed(self) -> ParallelDims:
         if self._job is None:
@@ -173,7 +173,7 @@ class Trainer(PlainTrainer):
         if isinstance(self.loss_fn, ChunkedLossWrapper):
             head: Any = self.loss_fn.lm_head
             self._runtime.allow_syncs_within_batch(head)
-            head.set_reshard_after_forward(True)  # as the first loss leaves it: all must gather alike
+            head.set_reshard_after_forward(True)  # the first loss would set this, and all workers must gather alike
 
     def _take_step(self, step: Step, stream: RankStream) -> bool:
         """Compute this worker's batches of a step, update the weights and log; return False if the data has ended."""
@@ -202,7 +202,7 @@ class Trainer(PlainTrainer):
         self.optimizers.step()
         self.lr_schedulers.step()
         self.optimizers.zero_grad()
-        ranks = stream.num_loaders * dims.cp  # as in torchtitan's checkpoints, the count is that of one of them
+        ranks = stream.num_loaders * dims.cp  # torchtitan's checkpoints count the tokens of one rank
         if not self._runtime.step_is_abandoned:
             self.ntokens_seen = tokens_before + round(step.total("tokens")) // ranks
         if self._runtime.step_is_logged:
@@ -323,7 +323,8 @@ def _shard_by_rows(fully_shard: Callable[..., Any], module: Any, shard_placement
 
     def by_rows(parameter: nn.Parameter) -> Any:
         wanted = shard_placement_fn(parameter)
-        return replace(wanted, placement=Shard(0)) if hasattr(wanted, "mesh_info") else None  # that of its experts
+        # Only the placements of experts have `mesh_info`; None means FSDP's default.
+        return replace(wanted, placement=Shard(0)) if hasattr(wanted, "mesh_info") else None
 
     return fully_shard(module, shard_placement_fn=shard_placement_fn and by_rows, **options)
 

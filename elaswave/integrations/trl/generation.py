@@ -32,7 +32,7 @@ TRL_GENERATION = Patch(
 
 
 class AlwaysMain:
-    """An Accelerator to which this worker is the main process."""
+    """A proxy of an Accelerator that always reports this worker as the main process."""
 
     is_main_process = True
 
@@ -139,7 +139,7 @@ def _send_weights_of(trainer: Any, client: Any) -> None:
 def _generate_for(trainer: Any, *args: Any, **more: Any) -> Any:
     """Run online DPO's `_generate_vllm_server` on this worker as if it were the main one, without sending weights."""
     duplicate = _as_main(trainer, trainer.vllm_client)
-    duplicate._last_loaded_step = trainer.state.global_step  # the pool sees to the weights
+    duplicate._last_loaded_step = trainer.state.global_step  # so TRL sends no weights; the pool does that
     return type(trainer)._generate_vllm_server(duplicate, *args, **more)
 
 

@@ -22,8 +22,8 @@ TRUNCATED = "completions/clipped_ratio"
 
 class BatchMetrics(TypedDict):
     metrics: Metrics
-    completions: int  # that were generated together
-    tokens: int  # that the batch has learned from
+    completions: int  # the number of completions that were generated together
+    tokens: int  # the number of tokens that the batch has trained on
     table: dict[str, Any]  # columns for `log_completions`
 
 
@@ -57,6 +57,7 @@ class Sample(NamedTuple):
 
 
 def _sample_of(batch: BatchMetrics, index: int) -> Sample:
+    """Return the value at `index` of each metric in a batch that has so many values."""
     return Sample({name: values[index] for name, values in batch["metrics"].items() if index < len(values)}, batch)
 
 

@@ -46,7 +46,7 @@ def urls_in(text: str) -> list[str]:
 
 
 def _connect_as_servers_do() -> None:
-    """Keep NCCL's default for when it connects, as the servers do, and warn if this job has set another value.
+    """Keep NCCL's default for connecting at first use, as the servers do; warn if this job has set another value.
 
     A process reads that setting once, and peers that differ in it hang as they connect.
     """
@@ -78,7 +78,7 @@ class ServerPool:
         self._weights = weights
         self._end_token = end_token
         self._job: Job | None = None
-        self._offered_weights_name = ""  # of the weights that some worker has last offered to all servers
+        self._offered_weights_name = ""  # the name of the weights that some worker has last sent to all usable servers
         self._update_lock = threading.Lock()  # a script's `rollout_func` may ask from several threads
         self._has_reported_wait = False
 
@@ -89,7 +89,7 @@ class ServerPool:
         self._job = job
         if before is None:
             for server in self._servers:
-                server.loss = None  # so that the job gets the event
+                server.loss = None  # a server that is still down is then reported again, as an event of the job
         try:
             yield
         finally:
@@ -141,7 +141,7 @@ class ServerPool:
     # -- weights -----------------------------------------------------------------------------------------------
 
     def update_weights(self) -> tuple[str, dict[str, str]]:
-        """Send the present weights to all servers, once. Returns their name, and why servers are lost."""
+        """Send the present weights to all servers, once. Return their name, and each failed server's error by URL."""
         assert self._weights is not None
         if role.is_sandboxed:
             return "", {}
@@ -155,7 +155,7 @@ class ServerPool:
         return name, {server.url: str(server.loss) for server in self._servers if server.loss is not None}
 
     def update_weights_for_all(self, job: Job) -> None:
-        """Let the main worker send the weights, as its connections last. All call this, outside of a batch."""
+        """Let the main worker send the weights, as it stays connected. All workers call this, outside of a batch."""
         name, losses = job.on_main(self.update_weights) or ("", {})
         if role.is_sandboxed:
             return
@@ -219,6 +219,7 @@ class ServerPool:
         return [answers[number] for number in range(len(questions))]
 
     def _describe_outage(self, waited_s: float) -> str:
+        """Return the error message for a wait in which no server has answered, with each server's reason."""
         reasons = "; ".join(f"{server.url}: {server.loss or 'it keeps other weights'}" for server in self._servers)
         setting = "vllm_server_timeout" if self._job is None else "elasticity.collective_timeout_s"
         return f"no generation server has answered for {waited_s:g} s ({reasons}); start one, or raise {setting}"

@@ -214,7 +214,8 @@ class Rollouts(TrainerSteps):
             if self._runtime.is_pause(inputs):
                 yield
                 continue
-            if self._runtime.skip_replayed_batch():  # a reward function, too, may ask a server
+            # A replay computes nothing, as even a reward function may ask a server.
+            if self._runtime.skip_replayed_batch():
                 continue
             self._table = {}
             with (
@@ -228,12 +229,12 @@ class Rollouts(TrainerSteps):
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
-        """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""
+        """Train on a batch, and return its numbers of completions and tokens, which weight its metrics; here 1 each."""
         self._compute_batch(model, step, inputs)
         return 1, 1
 
     def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
-        """Run the Trainer's `training_step` for a batch, which weighs in the step by its items, such as tokens."""
+        """Run the Trainer's `training_step` for a batch, and weight it in the step by its items, such as tokens."""
         self._trainer.current_gradient_accumulation_steps = self.micro_steps
         inputs, items = self._as_sampled(inputs)
         if items is not None:
@@ -327,7 +328,7 @@ class ScoredRollouts(Rollouts):
         trainer = self._trainer
         use = self.schedule.generation_use(step.batch_number)
         self._current = step, use
-        trainer._buffered_inputs = None  # so it asks for a generation, whatever this worker has computed before
+        trainer._buffered_inputs = None  # so TRL asks for a generation, whatever this worker has computed before
         if not use.is_first:
             model.train()
             trainer._prepare_inputs(inputs)
@@ -357,7 +358,7 @@ class ScoredRollouts(Rollouts):
             self._runtime.seed_as_batch(step, use.first_batch - step.batches.start)
         rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved_rollouts)
         self._unsharded_weights.close()  # the passes that follow are the same on all workers
-        once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts
+        once.reseed(span.first, use.generation, 0)  # every step that uses this generation must shuffle it alike
         trainer._step = use.micro_step
         if "num_items_in_batch" in rollout["inputs"] and getattr(trainer, "loss_type", None) in PER_TOKEN_LOSSES:
             step.weigh(rollout["inputs"]["num_items_in_batch"].clamp(min=1))

@@ -15,19 +15,19 @@ from elaswave.errors import NotElastic
 class GenerationUse(NamedTuple):
     """The generation that a batch learns from, and how many other steps learn from it."""
 
-    generation: int  # in the epoch, counted over all processes
-    micro_step: int  # the first one, in the epoch, as one process counts
-    is_first: bool  # of the batches that use this generation
+    generation: int  # its index in the epoch, counted over all processes
+    micro_step: int  # the index in the epoch of the batch's first micro-step, as one process counts
+    is_first: bool  # whether this is the first batch that uses the generation
     steps_before: int  # earlier steps that have used it
     steps_after: int
-    first_batch: int  # in the epoch, of those that use this generation
+    first_batch: int  # the index in the epoch of the first batch that uses the generation
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
     """The layout of a trainer's generations, micro-steps and optimizer steps over the batches of the job."""
 
-    workers: int  # that the job has started with: TRL's processes
+    workers: int  # the job's initial number of workers, which TRL sees as its processes
     accumulation: int
     parts: int = 1  # micro-batches of a generation
     iterations: int = 1

@@ -42,9 +42,9 @@ from elaswave.state.numerics.digests import digest_of_all, flat
 NAME_PREFIX = "elaswave "
 INCOMPLETE_NAME = f"{NAME_PREFIX}incomplete"  # the name while weights are sent, and after their sender was lost
 LOCKS_FOLDER = "servers"  # in the run folder
-RETURN_POLL_S = 1.0  # between two looks for a lost server
-RETURN_POLLS = 30  # of one thread; the next request starts another
-FROZEN_S = 20.0  # a worker that holds a lock for so long without a sign of life is passed
+RETURN_POLL_S = 1.0  # the pause between two polls of a failed server
+RETURN_POLLS = 30  # polls by one thread; the next request starts another thread
+FROZEN_S = 20.0  # a lock is ignored if its holder shows no sign of life for this long
 UNBLOCKED_S = 10.0  # a broadcast to a lost server that has not failed by then never will
 WEIGHT_INFO_S = 30.0  # vLLM answers between two steps of its engine, but not while it waits for weights
 AWAITS_WEIGHTS = "it waits for the weights of a worker that has failed, and vLLM never gives that up: restart it"
@@ -129,7 +129,7 @@ def _content_of(response: Any, url: str) -> Any:
 
 def _is_name_of(name: str | None, wanted: str) -> bool:
     """Return whether the name that a server reports is that of the wanted weights, whoever has sent them."""
-    return name is not None and name.rpartition(" ")[0] == wanted
+    return name is not None and name.rpartition(" ")[0] == wanted  # the last word identifies the transfer
 
 
 class Server:
@@ -165,7 +165,7 @@ class Server:
         if self.loss is None or self._has_returned is None:
             return True
         if self._has_returned.done() and not self._has_returned.result():
-            self.mark_lost(self.loss)
+            self.mark_lost(self.loss)  # starts another round of polls
         return self._has_returned.done() and self._has_returned.result()
 
     def _await_return(self, loss: ServerLost) -> bool:
@@ -219,7 +219,7 @@ class Server:
                 try:
                     self._try_update(weights, wanted, timeout_s, on_wait_with_lock)
                 except Exception:
-                    calls.probe(f"{self.url}/health")  # only a server that is well makes it an error of the script
+                    calls.probe(f"{self.url}/health")  # raises ServerLost if the server is at fault
                     raise
 
     def _try_update(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
@@ -246,7 +246,7 @@ class Server:
         client.set_weights_name(INCOMPLETE_NAME)
         if present == INCOMPLETE_NAME:
             with suppress(ServerLost, RequestRefused):  # the lost sender may not have begun its update
-                client._finish_weight_update()  # the server refuses another one before
+                client._finish_weight_update()  # until then, the server refuses another update
         with torch.cuda.device(weights.device) if weights.device.type == "cuda" else nullcontext():
             if (
                 client is not self._weights_client or present != self._sent_name
@@ -337,7 +337,7 @@ def _await_lock(descriptor: int, url: str, deadline: Deadline, on_wait: Callable
             return
         if deadline.passed():
             raise ServerLost(f"another worker has been sending it weights for {deadline.timeout_s:g} s")
-        with os.fdopen(_open_lock(url), "rb") as file:  # network storage shows changes to who opens a file anew
+        with os.fdopen(_open_lock(url), "rb") as file:  # network storage shows changes only when a file is opened again
             if (content := file.read(8)) != sign_of_life:
                 sign_of_life = content
                 silence = Deadline(FROZEN_S)

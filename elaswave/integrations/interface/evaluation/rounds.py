@@ -66,7 +66,7 @@ class Rounds:
         self._world_size = world.job_size
         self.ranks = self._world_size // self._partners
         self._outside = OutsideRanks()
-        self._number = -1
+        self._number = -1  # of the present round, from 0
         self._present: Attempt | None = None
         if loop is None:
             self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
@@ -156,7 +156,7 @@ class Rounds:
         Returns None if a worker of a sharded model has failed, and the step is abandoned.
         """
         self._number += 1
-        self._outside.find_main()  # first, as a successor gets other values there
+        self._outside.find_main()  # before the mark, as a new main worker loads another state here
         undo = work.mark()
         knowledge = Knowledge()
         while True:
@@ -229,7 +229,7 @@ class Rounds:
             else:
                 report = self._attempt(work, rank, knowledge)
             shared.collect([is_exchanged, [[*call] for call in report.calls], report.finished, report.result])
-        tensor_ranks = range(self._partners // loop.assignment.pieces)  # they have the same, and the first reports it
+        tensor_ranks = range(self._partners // loop.assignment.pieces)  # these have equal results, reported once
         rows = [row for row in shared.collected for _ in tensor_ranks]
         reports = [Report([*map(Call._make, calls)], *rest) for _, calls, *rest in rows]
         exchanged = [is_exchanged and finished for is_exchanged, _, finished, _ in shared.collected]
@@ -253,7 +253,8 @@ class Rounds:
         attempt = self._present = Attempt(self._in_world(rank), self._world_size, Knowledge())
 
         def gather(name: str, value: Any) -> list[Any]:
-            with torch.inference_mode(False), torch.no_grad():  # links keep their buffers
+            # Connections reuse their buffers outside of inference mode.
+            with torch.inference_mode(False), torch.no_grad():
                 values = None if attempt.calls else exchange(name, value)
             if values is None:
                 return attempt.gather(name, value)

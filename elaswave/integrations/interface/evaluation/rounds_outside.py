@@ -25,9 +25,9 @@ ALONE = (
 NO_LINKS = "several nodes have no links before the first training"
 UNSENT = "its values can't be sent outside of a training, or are too large"
 UNLIKE = "the ranks differ in their weights, or in the order of their data"
-GIVES_UP = list[Any]()  # in place of a call and its value
+GIVES_UP = list[Any]()  # sent in place of a call and its value
 
-_evaluations = Counter[int]()  # by the training that follows
+_evaluations = Counter[int]()  # the number of evaluations so far, by the index of the next training
 
 
 class OutsideRanks:
@@ -50,7 +50,7 @@ class OutsideRanks:
         If they do, that is the seed of rank 0. All must have the same `data`, a small value, and the same weights in
         `model`; before the first training they get those of rank 0.
 
-        A program that imports its adapter may evaluate on one worker only, as its manual has promised.
+        Only unedited scripts share it: one that imports its adapter is allowed to evaluate on a single worker.
         """
         if not (launched.unedited_script and world.can_meet_outside):
             return seed
@@ -66,11 +66,11 @@ class OutsideRanks:
         weights = early_weights.digest_of(model) if self.are_real and stay is not None and model is not None else 0
         if (of_ranks := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
             return seed
-        if any(start[1:] != of_ranks[0][1:] for start in of_ranks):
+        if any(start[1:] != of_ranks[0][1:] for start in of_ranks):  # compares data and weights
             self.are_real = False
             world.tell(ALONE.format(why=UNLIKE))
             return seed
-        return of_ranks[0][0]
+        return of_ranks[0][0]  # the seed of rank 0
 
     def _prepare_before_training(self, model: torch.nn.Module | None) -> bool:
         """Find this worker's rank, adopt rank 0's weights, and return whether the evaluation can be shared.
@@ -83,7 +83,7 @@ class OutsideRanks:
         if not arrival.has_one_node():
             world.tell(ALONE.format(why=NO_LINKS))
             return False
-        if arrival.is_spare():  # until then it may have to come for a failed worker, with that one's rank
+        if arrival.is_spare():  # until the training begins, a standby may have to take a failed worker's rank
             exchange.wait_for_rank(role.job, until=lambda: has_begun(folder))
         self.rank = exchange.launched_rank()
         if model is not None:
@@ -105,7 +105,7 @@ class OutsideRanks:
         if is_complete and all(offer[:1] == [call] for offer in offers.values()):
             return [offers[rank][1] for rank in sorted(offers)]
         self.are_real = False
-        if all(offers.values()):
+        if all(offers.values()):  # no worker has sent `GIVES_UP` yet
             world.offer(call, self.rank, GIVES_UP)
         elif is_complete:
             world.tell(ALONE.format(why=UNSENT))

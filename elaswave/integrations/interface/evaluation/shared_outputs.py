@@ -135,7 +135,7 @@ class SharedOutputs:
             yield
         finally:
             for module, forward in own_forwards:
-                if forward is NO_BATCH:
+                if forward is NO_BATCH:  # here this sentinel means that the instance had no such attribute
                     vars(module).pop(method, None)
                 else:
                     setattr(module, method, forward)

@@ -109,7 +109,7 @@ def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
         return refusal_at(place_of(caller), TAKEN_BY_CALL)
     if _is_comprehension(caller.f_code, instruction_of(caller)):
         return refusal_at(place_of(caller), "is a comprehension")
-    for frame in generators[1:]:
+    for frame in generators[1:]:  # the first is the loader's own generator
         operation = _operation_of(frame)
         if operation == "SEND" or is_of_product(frame.f_globals.get("__name__")):
             continue
@@ -130,7 +130,7 @@ def loop_offsets(code: CodeType, offset: int) -> range:
     From Python 3.12 on, the loop's exception handlers lie outside of that range.
     """
     start = offset
-    while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":
+    while dis.opname[code.co_code[start - 2]] == "EXTENDED_ARG":  # an instruction has two bytes
         start -= 2
     return range(start, next(found.argval for found in dis.get_instructions(code) if found.offset == offset))
 
@@ -183,7 +183,7 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
     counts = list[ctypes.c_ssize_t]()
     obstacles = list[str]()
     is_held = False
-    for index in range(len(candidates)):
+    for index in range(len(candidates)):  # by index, as a loop variable would add a reference
         kind = type(candidates[index])
         if kind is enumerate:
             # It lives as long as the loader's generator does, unless something else holds a link between them.

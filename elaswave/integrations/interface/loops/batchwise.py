@@ -107,17 +107,17 @@ class BatchwiseTraining:
         self.streams_of_ranks: Callable[[DataLoader, int], list[Any]] = lambda loader, ranks: []
         self.loader_epochs = LoaderEpochs()
         self._is_skipped = False
-        self._is_behind_batches = False  # of a step, whose gradients the script has now
+        self._is_behind_batches = False  # the step's batches are done, and the script has their gradients
         self._last_output: torch.Tensor | None = None  # of a sharded model, until the backward pass
-        self._has_entered = False
+        self._has_entered = False  # a loop over `Job.steps` has begun, even an empty one
         self._has_trained = False
         self.present_round = 0
         self.is_training = False
         self._awaits_backward = False
-        self._is_weighed = False
+        self._is_weighed = False  # the script has called `weigh` for the present batch
         self._step: Step | None = None
         self._batches: Any = iter(())
-        self._is_step_untouched = False
+        self._is_step_untouched = False  # no batch of the present step is finished yet
         self._next_batch: Any = NO_BATCH
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished: tuple[ScriptLoop, Epoch] | None = None  # a loop to be entered again, and its epoch
@@ -153,7 +153,7 @@ class BatchwiseTraining:
 
     @property
     def loss_factor(self) -> float:
-        """The factor for the present batch's loss. A script that weighs its batches has asked for their mean."""
+        """The factor for the present batch's loss. After `weigh`, it averages over the rounds that the step has."""
         if self._step is None or not self._divides_loss:
             return 1.0
         return 1 / (self._step._pass.summed_rounds if self._is_weighed else self.accumulate)
@@ -321,7 +321,7 @@ class BatchwiseTraining:
             loop.script.put_back()
 
     def _changes_for(self, loader: DataLoader, limit: int | None) -> list[str]:
-        """Return the notices for a resumed run of an earlier release, about the rules that apply to this loader."""
+        """Return the notices about changed rules for this loader, for a run that resumes from an earlier release."""
         changes = [] if limit is None else [data_parallel.DROPS_ROUND]
         if self._divides_loss and self._may_end_with_short_step(loader):
             changes.append(data_parallel.SHORT_STEP)
@@ -395,7 +395,7 @@ class BatchwiseTraining:
         self._awaits_backward = True
         self._is_weighed = False
         rates = self._learning_rates()
-        role.is_main()  # a successor takes over here at the latest
+        role.is_main()  # for its side effect: a new main worker takes over here at the latest
         world.begin_batch()
         loop = loop_of(self.job)
         yield batch
@@ -480,7 +480,8 @@ class BatchwiseTraining:
             loop_of(self.job).carried_gradients.hide()
             factor *= self._step._before_backward()
         loop = loop_of(self.job) if self.is_training else None
-        is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called  # it may wait
+        # A collective in the backward pass may have to wait.
+        is_in_one_thread = loop is not None and loop.ranks.are_several and loop.collectives.has_called
         with torch.autograd.set_multithreading_enabled(False) if is_in_one_thread else nullcontext():
             backward(loss if factor == 1.0 else loss * factor)
         self._after_backward(loss)

@@ -16,11 +16,12 @@ class LoaderEpochs:
     def __init__(self) -> None:
         self._num_loaders = 0
         self._epochs = dict[int, int]()
-        self._training: int | None = None  # the loader whose loop runs
-        self._interrupted: int | None = None  # the one whose loop ran when the loaded checkpoint was saved
-        self._is_counted = False  # by a checkpoint, or by a training loop of this process
+        self._training: int | None = None  # the number of the loader whose training loop is running
+        self._interrupted: int | None = None  # the same, at the time when the loaded checkpoint was saved
+        self._is_counted = False  # the epochs are known, from a checkpoint or a training loop of this process
 
     def add_loader(self) -> int:
+        """Register a newly prepared loader, and return its number."""
         self._num_loaders += 1
         return self._num_loaders - 1
 

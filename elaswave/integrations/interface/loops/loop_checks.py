@@ -69,7 +69,7 @@ class LoopChecks:
     def __init__(self, training: "BatchwiseTraining", backward_name: str) -> None:
         self._training: BatchwiseTraining = weakref.proxy(training)  # a cycle would keep its models in memory
         self._backward_name = backward_name
-        self._place_of_backward = list[Any]()  # of the step's first one
+        self._place_of_backward = list[Any]()  # the script's call stack at the step's first backward call
         self._edits = dict[int, bool]()  # by round of the step, whether the script has changed `.grad` before it
         self._notices = Notices()
 
@@ -99,7 +99,7 @@ class LoopChecks:
             launched.fall_back_or_warn(difference, is_resumed=self._training.is_resumed)
 
     def take_back_gradients(self, step: Step) -> None:
-        """Take a rank's sum from the script; raise NotElastic if it changes only those of some imitated ranks."""
+        """Take a rank's accumulated gradients back from `.grad`; raise NotElastic if only some ranks' were edited."""
         is_edited = step._pass.rank_gradients.take_back()
         if is_edited is not None and self._edits.setdefault(self._training.present_round, is_edited) != is_edited:
             raise NotElastic(".grad", "changed between the batches of only some ranks", *EDITS_BY_COUNTER)
@@ -107,7 +107,8 @@ class LoopChecks:
     def check_branch(self) -> None:
         """Raise NotElastic if the batches of one step call `backward` from different places in the script.
 
-        A further batch of a step sees the script's counters advanced. They are put back, but a branch is not.
+        A worker's second batch in a step sees the script's counters advanced. The counters are restored afterwards, but
+        a branch that was taken because of them can't be undone.
         """
         loop = loop_of(self._training.job)
         may_accumulate = loop.carried_gradients.is_on or not loop.optimizer_hooks.last_stepped
@@ -121,7 +122,7 @@ class LoopChecks:
     def check_loop(self, script_loop: ScriptLoop | None) -> None:
         """Record why the script's loop can't repeat a batch, if so, and refuse it if it would have to.
 
-        A run that has already trained with this loop only gets a warning, so that it isn't taken from its checkpoint.
+        A run that has already trained with this loop only gets a warning, so that it can still resume.
         """
         refusal = None if script_loop is None else script_loop.refusal()
         if refusal is None:

@@ -79,12 +79,12 @@ class Loader:
         self._had_last_batch = False
         self._skipped = skipped
         self._number = training.loader_epochs.add_loader() if number is None else number
-        self._evaluates = False  # in its last loop
+        self._evaluates = False  # whether the present or last loop is an evaluation
         self._has_trained = False
-        self._has_told_share = False  # as its length, in a training's batch since the last loop
+        self._has_told_share = False  # since the last loop, `len` has returned one rank's share in a training batch
         self._outputs: SharedOutputs | None = None  # while it evaluates
         self._share: tuple[int, Share] | None = None  # a rank, and its part of an evaluation
-        self.early_lengths = dict[int, str]()  # that the script has got before the first loop, and where
+        self.early_lengths = dict[int, str]()  # each result of `len` before the first loop, and the line that asked
         training.loaders.add(self)
         training.unused_loaders.add(self)
 
@@ -102,7 +102,7 @@ class Loader:
 
     @property
     def _is_asked_for_later_share(self) -> bool:
-        """Whether a training's batch asks about an evaluation that the ranks have divided, as they will the next."""
+        """Whether this is a training batch between two evaluations of this loader that the ranks divide."""
         is_in_batch = self.share is not None and torch.is_grad_enabled() and world.place is Place.BATCH
         return is_in_batch and self._stage is None and world.is_complete
 
@@ -151,12 +151,12 @@ class Loader:
 
     @property
     def data_rank(self) -> int:
-        """The place of this worker's present rank among those that get different batches."""
+        """The data-parallel rank that this worker acts as at present."""
         return world.rank // self._training.group_size % self._training.data_ranks
 
     @property
     def samples_in_filled_round(self) -> int:
-        """The number of samples that count in a training's last round, if real ranks fill that; otherwise 0."""
+        """The number of real samples in an epoch's last round, if the ranks pad that round; otherwise 0."""
         loader: Any = self.loader
         if self._evaluates or not self._has_real_ranks or loader.drop_last or not loader.batch_size:
             return 0
@@ -272,7 +272,7 @@ class Loader:
             self._is_in_loop = False
 
     def _hand_out(self, batch: Any) -> Any:
-        """Return a training's batch for the script, which may leave its loop with that."""
+        """Move a training batch to the device, and note if it is the last, as the script may `break` after it."""
         self._had_last_batch = self._training.is_in_last_round
         return self._to_device(batch)
 
@@ -312,6 +312,7 @@ class Loader:
             exchange.check_none_has_failed()
 
     def _unskipped(self) -> Iterator[Any]:
+        """Yield the batches of all ranks, without those that the script skips at the start."""
         training = self._training
         yield from islice(training.reading.for_one_worker(self.loader), self._skipped * training.data_ranks, None)
 

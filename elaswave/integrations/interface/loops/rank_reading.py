@@ -41,7 +41,7 @@ class RankReading:
         return bool(self._is_by_rank)
 
     def resume(self, position: Mapping[str, Any] | None) -> None:
-        """Read as the run has done that has saved this position, if there is one."""
+        """Decide whether the data sees its rank: as in the run that saved `position`, or as in a new run for None."""
         is_unedited = bool(launched.unedited_script)
         self._is_by_rank = is_unedited and Runtime(self._job).may_load_by_rank(position, self._models)
 

@@ -46,12 +46,13 @@ class ScriptLoop:
         left_loop: the same loop, if the script has left it within a step, and is entering it again.
     """
 
-    _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}  # of the links that a pass over all objects has found
+    # By loop, the types of the iterators that a search of all objects has found.
+    _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}
 
     def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
         SCRIPT_LOOP.check()
         self._next_number = 0
-        self._last_counts = list[int]()  # that each `enumerate` has given to the present batch
+        self._last_counts = list[int]()  # the index that each `enumerate` has given to the present batch
         self._left_loop = left_loop
         self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the exit is trapped
         self._must_reenter = False
@@ -166,7 +167,7 @@ class ScriptLoop:
 
         self._tracers = sys.gettrace(), frame.f_trace
         frame.f_trace = trace
-        sys.settrace(lambda *_: None)
+        sys.settrace(lambda *_: None)  # Python calls a frame's `f_trace` only while a global trace function is set
 
     def release_trap(self) -> None:
         """Put back the trace functions that `trap_exit` has replaced, such as a debugger's or that of coverage."""
@@ -233,6 +234,7 @@ def _is_next_of_iter(code: CodeType, offset: int) -> bool:
     if [instruction.argval for instruction, _ in loads if instruction.opname in NAME_LOADS] != ["next", "iter"]:
         return False
     argument, span = within[-1]
+    # The argument is a call that starts at the name `iter`.
     return "CALL" in argument.opname and span[0] == loads[1][1][0]
 
 
@@ -245,7 +247,7 @@ def _span_of(instruction: dis.Instruction) -> tuple[tuple[Any, Any], tuple[Any, 
 
 
 def _is_breaking(frame: FrameType) -> bool:
-    """Return whether the script itself leaves a loop, which has not come to the end of something like a `zip`."""
+    """Return whether the script leaves a loop by `break` or `return`, and not because a `zip` or the like ended."""
     return is_left_by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
 
 

@@ -1,6 +1,6 @@
 """Decides where each rank gets its own share of a script's evaluation, and prepares the rank for it.
 
-Real ranks always do. A script that imports its adapter keeps all batches elsewhere, as its manual has promised.
+Ranks with their own workers always do. Elsewhere, a script that imports its adapter gets all batches, as documented.
 """
 
 from collections.abc import Callable, Iterator

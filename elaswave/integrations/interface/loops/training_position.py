@@ -36,7 +36,7 @@ class TrainingPosition:
         return self.size.loader_for(loader, partial(Runtime(training.job).planned_steps_of_run, training.modules))
 
     def begin_epoch(self, loader: DataLoader, skipped: int) -> int:
-        """Return the next loop's epoch, and let it begin behind a loaded checkpoint or a rank's `skipped` batches."""
+        """Return the next loop's epoch, and set its start: a loaded checkpoint's position, or `skipped` batches in."""
         training = self._training
         job = training.job
         workers = training.data_ranks
@@ -52,7 +52,7 @@ class TrainingPosition:
             has_other_parts = training.splits_batches and saved.get("counted", [workers])[0] != workers
             if resumes_within_epoch and "place" in saved and not has_other_parts:
                 if saved["counted"] != [workers, training.accumulate]:
-                    self._checks.check_skipped(saved["place"][1], skipped)
+                    self._checks.check_skipped(saved["place"][1], skipped)  # a place is (epoch, batch)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             bookmark.resume(loader, start)
@@ -92,9 +92,9 @@ class TrainingPosition:
 
 
 def _marks_of(saved: dict[str, Any] | None) -> dict[str, int]:
-    """Return the marks that tell which revision of the rules a saved run has followed.
+    """Return the entries of a saved state that say which revision of the training rules its run has followed.
 
-    A run without steps has followed no older rules, and gets the present marks.
+    A run without steps has followed no older rules, and gets the entries of the present revision.
     """
     marks = corrections.marks(0)
     return marks if saved is None or not saved["step"] else {key: saved[key] for key in marks if key in saved}
