@@ -96,7 +96,7 @@ class Elastic(_AnyTrainer):
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
         self.__has_given_job = job is not None
         self.__workers = launched.initial_workers()
-        self.__next_step: Step | None = None  # the job has offered it already
+        self.__next_step: Step | None = None  # a step that was fetched from the job, but has not run yet
         self.__is_best_loaded = False
         self.__steps: Any = iter(())
         self.__is_training = False
@@ -179,7 +179,7 @@ class Elastic(_AnyTrainer):
         self.__update_role()
         set_verbosity(self.args.get_process_log_level())
         for callback in filter(_is_built_in, self.callback_handler.callbacks):
-            if getattr(callback, "_initialized", False):  # without a run, as this was not the main worker
+            if getattr(callback, "_initialized", False):  # it has opened no run, as this was not the main worker
                 callback._initialized = False
         if self.__is_training:
             self.__call_on_train_begin(_is_built_in)
@@ -198,7 +198,8 @@ class Elastic(_AnyTrainer):
         """Log as the Trainer does. If the main worker fails before it has logged this, its successor logs it."""
         role.claim_main_task()
         self.__update_role()
-        if self.__is_training and logs.get("grad_norm") == 0:  # a successor has only now got the true one
+        # A new main worker has replayed the step, and got the real norm only now.
+        if self.__is_training and logs.get("grad_norm") == 0:
             logs["grad_norm"] = float(self.__progress.last_update[0] or 0)
         super().log(logs, *args, **more)
         role.end_main_tasks()
@@ -347,7 +348,7 @@ class Elastic(_AnyTrainer):
         if self.__sharded_files is not None:
             self.__sharded_files.check_frozen()
         name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
-        self.__set_process_zero(role.as_attribute())  # callbacks open their files by these next
+        self.__set_process_zero(role.as_attribute())  # callbacks read these flags next, to open their files
         epochs_trained = epochs if self.__next_step is None else self.__next_step.epoch
         return epochs_trained, 0  # the Trainer skips no steps of the epoch: the job does
 
@@ -374,7 +375,7 @@ class Elastic(_AnyTrainer):
     def _run_epoch(
         self, *, model: Any, epoch: int, trial: Any, ignore_keys_for_eval: Any, start_time: float, **more: Any
     ) -> None:
-        """Give the Trainer's loop the job's steps until an epoch ends. Each begins when all of the last one is done."""
+        """Run the job's steps in the Trainer's own loop, one at a time, until an epoch or the training ends."""
         run_epoch = stock_function_of(super()._run_epoch)
         more |= {"trial": trial, "ignore_keys_for_eval": ignore_keys_for_eval, "start_time": start_time}
         while (step := self.__next_step or next(self.__steps, None)) is not None:
@@ -462,7 +463,7 @@ class Elastic(_AnyTrainer):
 
     def _evaluate(self, *args: Any, skip_scheduler: bool = False, **more: Any) -> Any:
         """Evaluate as the Trainer does. A new worker skips the evaluation that came before the first step."""
-        if skip_scheduler and self.__progress.is_newcomer:
+        if skip_scheduler and self.__progress.is_newcomer:  # only `eval_on_start` sets `skip_scheduler`
             return {}
         with suppress(StepAbandoned) if skip_scheduler else nullcontext():
             return super()._evaluate(*args, skip_scheduler=skip_scheduler, **more)

@@ -106,7 +106,7 @@ def devices_of_worker(devices: Any, nodes: int) -> Any:
     Lightning sees one device in each worker. Raises ConfigError if the number doesn't fit the job.
     """
     count = _count_of(devices)
-    if count == -1 or count * nodes in (1, launched.initial_workers()):
+    if count == -1 or count * nodes in (1, launched.initial_workers()):  # -1 means all devices
         return devices if count == 1 else "auto"
     why = f"the job has {launched.initial_workers()} workers with a device each; start as many, or write devices='auto'"
     raise ConfigError("devices", devices, f"{why}, and leave num_nodes out" if nodes > 1 else why)

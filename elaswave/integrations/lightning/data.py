@@ -125,7 +125,7 @@ class Epoch:
             world_size=self._workers,
             data_ranks=data_ranks,
             loader=self._loader,
-            # Lightning leaves that to the script's hooks, which can't tell where a pass over a stream begins here
+            # Lightning leaves `set_epoch` to the script's hooks, but they can't tell when a stream starts over here.
             dataset_epoch=(lambda epoch: epoch) if self.is_stream else None,
             reordered=partial(_shuffled, self._loader) if self._is_shuffled_by_lightning else None,
             as_rank=launched.loading_as_rank,

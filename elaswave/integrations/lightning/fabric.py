@@ -46,7 +46,7 @@ POSITION_KEY = "elaswave"  # position of the training in a checkpoint
 
 
 class PreparedLoader:
-    """The attributes of the loader that Fabric has made for a rank, with the job's iteration. Fabric wraps this."""
+    """A proxy of the loader that Fabric has made for a rank, whose batches come from the job. Fabric wraps it."""
 
     def __init__(self, of_rank: DataLoader, loops: Loader) -> None:
         vars(self).update(vars(of_rank))  # Fabric's wrapper copies them from there
@@ -70,7 +70,8 @@ class RankShare:
     def __init__(self, loader: DataLoader, rank: int, ranks: int) -> None:
         self.loader: Any = loader
         self._rank = rank
-        if isinstance(loader.dataset, IterableDataset):  # it may divide itself, also in processes that persist
+        # A stream may divide itself by rank, so its persistent loader processes can't be reused.
+        if isinstance(loader.dataset, IterableDataset):
             self.loader = copy.copy(loader)
             vars(self.loader)["_iterator"] = None
         elif ranks > 1:
@@ -119,13 +120,14 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         self.__training.sets_epoch = lambda loader, workers: False
         self.__training.dealt_out = data_parallel.dealt_by_samples
         self.__asks_for_sampler = False
-        self.__divided = WeakSet[DataLoader]()  # by Fabric's sampler
+        self.__divided = WeakSet[DataLoader]()  # the loaders that Fabric's sampler would divide
         self.__training.reading.loader_of_job = self.__loader_of_job
-        self.__samplers = WeakSet[Any]()  # that Fabric has made for this rank
+        self.__samplers = WeakSet[Any]()  # the samplers that Fabric has made for this rank
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
 
     def __update_role(self) -> None:
+        """Give `rank_zero_only` and the samplers this worker's present rank. Only the main worker logs as rank 0."""
         rank_zero_only.rank = 0 if role.is_main() else world.rank or 1
         for sampler in self.__samplers:
             sampler.rank = world.rank % sampler.num_replicas
@@ -149,7 +151,7 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         return run_reduction(super().all_reduce, tensor, group, reduce_op)
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
-        """Return whether all ranks, or any, have decided for something; also on a worker with the data of all."""
+        """Return whether all ranks, or any, have passed true. This also works where one worker has all the data."""
         return bool(
             self.all_reduce(torch.tensor(int(decision), device=self.root_device), None, "min" if all else "max")
         )

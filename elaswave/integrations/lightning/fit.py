@@ -77,7 +77,7 @@ class Fit:
             self._until_teardown.enter_context(replaced(self._trainer, accumulate_grad_batches=size.accumulation))
 
     def choose_loading(self, position: Any, *, has_ranks: bool) -> None:
-        """Let the data of a script that `has_ranks` see its rank, unless the run at `position` has begun otherwise."""
+        """Let data loading see the rank if `has_ranks`, unless the run that is resumed at `position` began without."""
         is_by_rank = has_ranks and self._runtime.may_load_by_rank(position, [self._trainer.lightning_module])
         self._strategy.loader_hook = hook = hook_of(self._trainer) if is_by_rank else None
         if hook is not None:
@@ -96,6 +96,7 @@ class Fit:
         fit = trainer.fit_loop
         job = strategy.job
         refuse_synchronized_statistics(trainer, module)
+        # Only the states that a `StepLoader` has saved have "exponents".
         saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
         if fit._combined_loader is None:
@@ -215,5 +216,6 @@ class Fit:
         exponents = saved["exponents"]
         if COUNTS_BATCHES_KEY not in saved:
             convert_steps_to_batches(self._trainer)
-            exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]  # its losses weren't divided
+            # That release didn't divide its losses by the accumulation.
+            exponents = [exponent + int(math.log2(accumulate)) for exponent in exponents]
         return self._runtime.resume(loader, position, exponents)

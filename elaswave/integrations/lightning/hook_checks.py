@@ -1,4 +1,4 @@
-"""Finds the script's hooks for training batches, and reports what they do that a batch's takeover would lack."""
+"""Finds the script's hooks for training batches, and reports effects that another worker couldn't reproduce."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -77,6 +77,7 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
 
 
 def _write_mark(value: Any) -> tuple[int, int]:
+    """Return a fingerprint that changes when a value is replaced, or a tensor is written to."""
     return id(value), value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
 
 

@@ -80,7 +80,7 @@ def loader_for_job(trainer: Any, given: Any, hook: LoaderHook, limit: int | floa
 
 
 def _set_epoch(loader: Any, epoch: int, *, repeats: bool) -> None:
-    """Tell a loader's samplers their epoch; and a stream its pass, if no hook of the script sees that begin."""
+    """Call `set_epoch` on a loader's samplers, and on a repeating stream, whose restarts the script can't see."""
     _set_sampler_epoch(loader, epoch)
     if repeats and has_stream(loader) and length_of(loader) is None and hasattr(loader.dataset, "set_epoch"):
         loader.dataset.set_epoch(epoch)

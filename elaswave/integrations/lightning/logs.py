@@ -130,8 +130,8 @@ class Row(NamedTuple):
 class DirectRows:
     """The rows that callbacks and scripts give directly to a logger, kept in case the main worker fails.
 
-    They may come within a batch, where nobody can wait for the main worker. So that one writes them through at once,
-    and the others keep theirs until it has finished the batches of a further step.
+    They may come within a batch, where nobody can wait for the main worker. So it flushes them at once, and the other
+    workers keep their copies until it has finished the batches of a further step.
 
     `is_unlogged` returns whether the rows of the present step come from another run of it.
     """
@@ -140,7 +140,7 @@ class DirectRows:
         self._trainer = trainer
         self._is_unlogged = is_unlogged
         self._kept = deque[Row](maxlen=KEPT_ROWS_MAX)
-        self._earlier = deque[Row]()  # from before the last step's end of batches
+        self._earlier = deque[Row]()  # the rows that `end_batches` has set aside
         self._is_awaited = False
 
     @contextmanager

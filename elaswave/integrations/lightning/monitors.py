@@ -63,7 +63,7 @@ class Monitors:
     def __init__(self) -> None:
         self.values = dict[str, list[float]]()
         self.votes: Sequence[bool] = ()
-        self._states = dict[str, list[Any]]()  # by callback, those of the other ranks once they have differed
+        self._states = dict[str, list[Any]]()  # by callback, the other ranks' states, once the ranks have differed
 
     def state(self) -> dict[str, Any]:
         return {KEY: [dict(self.values), dict(self._states)]} if self.values or self._states else {}
@@ -85,7 +85,7 @@ class Monitors:
     def _values_of_others(self, callback: Any, current: torch.Tensor) -> list[float]:
         """Return the other ranks' values of a callback's metric; empty as long as all ranks have had the same."""
         values = self.values.get(callback.monitor, [])
-        if values[:1] == [float(current)]:
+        if values[:1] == [float(current)]:  # the stored values belong to this score, which is rank 0's
             return values[1:]
         return [float(current)] * len(self._states.get(callback.state_key, ()))
 
@@ -107,7 +107,7 @@ class Monitors:
     def _saves(self, callback: Any, trainer: Any, current: torch.Tensor | None = None) -> bool:
         """Return whether the score is among the best on all ranks, so that a checkpoint is saved.
 
-        This replaces `check_monitor_top_k`. A rank's state is its best scores in order, with the sign of a loss.
+        This replaces `check_monitor_top_k`. A rank's state is its sorted best scores, signed so that lower is better.
         """
         check = partial(type(callback).check_monitor_top_k, callback, trainer, current)
         if current is None or callback.save_top_k < 1 or not (values := self._values_of_others(callback, current)):

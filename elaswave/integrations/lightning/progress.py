@@ -38,7 +38,7 @@ class Progress:
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
         self._trainer = trainer
         self._monitors = trainer.strategy.by_ranks.monitors
-        self._is_sharded = is_sharded  # then weights have no address to know them by, and no hook swaps them
+        self._is_sharded = is_sharded  # sharded weights can't be recognized by their address, and no hook swaps them
         self.is_running = False
         self._pending_loop_state = dict[str, Any]()
         self._unsendable_parts = set[str]()
@@ -149,7 +149,7 @@ class Progress:
         if not weights:
             return
         if Runtime(job).is_catching_up:
-            job.on_main(dict)  # its weights are untrained
+            job.on_main(dict)  # takes part without comparing, as its weights are untrained
             return
         digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
         for name, digest in job.on_main(lambda: digests).items():

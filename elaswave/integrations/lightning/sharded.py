@@ -240,7 +240,8 @@ class RepeatingStepLoader(StepLoader):
         """Begin as `StepLoader` does, and let the fit loop end through `_end_fit`, which may repeat the last steps."""
         super().begin(steps, progress)
         self._number_of_first = self._first_step and self._first_step.number
-        self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()  # of the last two steps, by number
+        # By step number, the Trainer's state at the start of the last two steps.
+        self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()
         fit = self._strategy.trainer.fit_loop
         fit.on_run_end = partial(self._end_fit, fit)
 
@@ -291,7 +292,7 @@ class RepeatingStepLoader(StepLoader):
             iter(fit._data_fetcher)
             fit.advance()
             fit.on_advance_end()
-            while not fit.done:  # worthless values had stopped the Trainer
+            while not fit.done:  # the invalid values of an abandoned step had stopped the Trainer
                 fit.on_advance_start()
                 fit.advance()
                 fit.on_advance_end()
@@ -356,7 +357,7 @@ def _save_folder(job: Job, folder: Path, model: torch.nn.Module, owners: Owners,
     unfinished = folder.with_name(name) if is_beside else folder / name
 
     def publish() -> None:
-        if (unfinished / folders.METADATA).exists():  # otherwise a main worker that has failed since has moved it
+        if (unfinished / folders.METADATA).exists():  # otherwise the last main worker moved it before it failed
             torch.save(rest, unfinished / METADATA_FILE)
             Runtime(job).confirm_owner()
             updates.publish(unfinished, folder)

@@ -42,7 +42,7 @@ STOPS_LATER = "should_stop is set between two accumulated batches. The step is f
 
 
 class Slots:
-    """The batches and closures of a Trainer's loop, for a run of so many `ranks`.
+    """Supplies the batches and closures of a Trainer's loop, for a run with `ranks` ranks.
 
     Attributes:
         step: the job's present step; None before the first.
@@ -60,13 +60,14 @@ class Slots:
         self.step: Any = None
         self._batches: Iterator[Any] = iter(())
         self._next_batch: Any = NO_BATCH  # the job has handed it out, and it isn't computed yet
-        self._first_batch: Any = NO_BATCH  # of the step, on the device
+        self._first_batch: Any = NO_BATCH  # the step's first batch, on the device
         self._result = ClosureResult(None)
-        self._first_index = 0
+        self._first_index = 0  # the `batch_idx` of the step's first slot
         self._is_summed = False
         self._has_further_slot = False
         self._should_stop = False
-        self._number_of_result: int | None = None  # of the slot's first own batch
+        # The index in the step of the slot's first own batch, which gives `_result`.
+        self._number_of_result: int | None = None
         self._progress_before_step = dict[str, Any]()
         self.after_batches = list[Callable[[], None]]()
         self._hooks = {name for _, name in hooks_of_script(trainer, BATCH_START, BATCH_END, "optimizer_step")}
@@ -148,17 +149,18 @@ class Slots:
             trainer.val_check_batch = math.inf
 
     def _begin_pass(self) -> None:
+        """Begin a pass over the step's batches, and fetch this worker's first one."""
         self._is_summed = False
         self._batches = iter(self.step)
         with self._outside_of_hooks():
             self._next_batch = next(self._batches, NO_BATCH)
 
     def _outside_of_hooks(self) -> AbstractContextManager[None]:
-        """Return a context that hides the name of the running hook, lest the job take it for a change by a batch."""
+        """Return a context that hides the running hook's name, so that the job doesn't see it as a batch's change."""
         return replaced(self._trainer.lightning_module, _current_fx_name=None)
 
     def _batch_of_slot(self) -> Any:
-        """Return the batch with which the next slot begins; a computed one if this worker has none in its round."""
+        """Return the batch for the loop's next iteration; an already computed one if this worker has none there."""
         trainer = self._trainer
         self._has_further_slot = False
         self._number_of_result = None
@@ -176,7 +178,7 @@ class Slots:
         return batch
 
     def _open_round(self, transfer: Callable[..., Any], batch: Any, **options: Any) -> Any:
-        """Transfer the slot's batch, and let all from here to the closure count as hooks of the round."""
+        """Replace `batch_to_device`: transfer the batch, and treat all code up to the closure as the round's hooks."""
         self._phase.close()
         module = self._trainer.lightning_module
         with telling_of_gradient_reads(module, *TRANSFER):
@@ -195,9 +197,9 @@ class Slots:
         return batch
 
     def _watch_module(self) -> None:
-        """Report it if the hooks that follow change the module's tensors; compare their values in ever rarer steps."""
+        """Report a difference if the hooks that follow change the module's weights or buffers."""
         if self._ranks > 1 and not self._runtime.is_catching_up:
-            is_due = self.step.number.bit_count() == 1
+            is_due = self.step.number.bit_count() == 1  # only at powers of two, as it waits for the device
             self._phase.enter_context(watching_module(self._trainer.lightning_module, compares_values=is_due))
 
     def _on_device(self, batch: Any, distance: int) -> Any:
@@ -217,7 +219,7 @@ class Slots:
 
     @property
     def _distance(self) -> int:
-        """The number of rounds from the present slot to the job's batch; negative if that is late."""
+        """The number of rounds by which the job's present batch is ahead of the loop's iteration; may be negative."""
         return self._index - self._epoch_loop.batch_idx
 
     def _accumulate(self, batch: Any, optimizer: Any) -> tuple[ClosureResult, torch.Tensor | None]:
@@ -291,7 +293,7 @@ class Slots:
             self._result = closure.consume_result()
             self._result.closure_loss = None  # frees its graph
         if loss is not None:
-            self.step.log(loss=loss * self._num_slots)
+            self.step.log(loss=loss * self._num_slots)  # undoes Lightning's division by the accumulation
 
     # -- the loop's counters -----------------------------------------------------------------------------------
 
@@ -310,7 +312,7 @@ class Slots:
 
     @contextmanager
     def _counters_moved(self, distance: int) -> Iterator[None]:
-        """Move the loop's counters by so many batches in this context, and let them say if the job's batch is last."""
+        """Advance the loop's batch counters by `distance` in this context, and set `is_last_batch` to match."""
         progress = self._epoch_loop.batch_progress
         is_last = self._index + 1 >= self._trainer.fit_loop._data_fetcher.length
         with self._counters_kept():

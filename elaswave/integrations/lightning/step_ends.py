@@ -56,6 +56,7 @@ def _should_validate(loop: Any, data_fetcher: Any) -> bool:
     if not loop._should_check_val_epoch() or trainer.val_check_batch == math.inf or loop.batch_idx < 0:
         return False
     index = loop.total_batch_idx if trainer.check_val_every_n_epoch is None else loop.batch_idx
+    # True if an interval has ended at one of this step's batches.
     is_overdue = (index + 1) % trainer.val_check_batch <= loop.batch_idx % trainer.accumulate_grad_batches
     if is_overdue:
         world.tell(VALIDATES_LATER.format(trainer.val_check_batch))

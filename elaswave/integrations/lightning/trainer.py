@@ -77,7 +77,8 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     """
 
     is_sharded = False
-    has_one_device = False  # as the script has asked; under torchrun, such a Trainer evaluates in one process
+    # The script has asked for one device; under torchrun, such a Trainer evaluates in one process.
+    has_one_device = False
 
     def __init__(self, job: Job | None = None, **more: Any) -> None:
         LIGHTNING_LOOPS.check()
@@ -89,7 +90,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         self.workers = launched.initial_workers()
         self.step_size = step_size.StepSize(1, launched.world)
         self.loader_hook: LoaderHook | None = None  # if the training data sees its rank
-        self.__limits = ExitStack()
+        self.__limits = ExitStack()  # undoes the changes to the Trainer at `teardown`
         self.__error: BaseException | None = None
         self.__sigterm_handler: Any = None
         self.__fit = Fit(self, self.__limits)
@@ -329,7 +330,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             return super().validation_step(batch, *args, **more)
 
     def backward(self, closure_loss: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        """Run the backward pass; a filler's with a loss of zero, as collectives could pass its gradients on."""
+        """Run the backward pass. A padding batch gets a loss of zero, as collectives could pass its gradients on."""
         return super().backward(closure_loss * 0.0 if self.runtime.is_in_filler else closure_loss, *args, **more)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

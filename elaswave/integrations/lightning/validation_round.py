@@ -89,7 +89,8 @@ class Validation:
         self.deferred = list[Callable[[], None]]()
         self.last_logged: Logged | None = None
         self._return_to_start: Callable[[], None] | None = None
-        self._first_weights: list[tuple[nn.Parameter, torch.Tensor]] | None = None  # until it has run
+        # Samples of the weights; None until the first run.
+        self._first_weights: list[tuple[nn.Parameter, torch.Tensor]] | None = None
         self._may_meet_successor = world.job_in_training is not None and not self.is_sanity_check
 
     def write_when_certain(self, write: Callable[[], None]) -> None:

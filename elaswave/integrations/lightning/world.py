@@ -68,7 +68,7 @@ class InWorld(_AnyStrategy):
         """Leave the strategy without a launcher, as the agent starts all workers."""
 
     def barrier(self, *args: Any, **more: Any) -> None:
-        with calling(FrameworkCall("barrier")):  # so that it finds the group also behind an undivided evaluation
+        with calling(FrameworkCall("barrier")):  # so that Lightning also finds the group after an undivided evaluation
             super().barrier(*args, **more)
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-MARKED_MAX = 1024  # entries of a dict, or elements of a tensor; larger ones are data, and no counters
+MARKED_MAX = 1024  # the most entries or elements to snapshot; a larger dict or tensor is taken for data, not a counter
 MARKED_DEPTH = 4
 
 
@@ -96,5 +96,6 @@ def _refill(container: Any, fill: Callable[[Any], None], content: Any) -> None:
 
 
 def _put_back(tensor: torch.Tensor, content: torch.Tensor, version: int) -> None:
+    """Restore a tensor's `content`, if it was written to since it had this `version`."""
     if tensor._version != version:
         tensor.detach().copy_(content)

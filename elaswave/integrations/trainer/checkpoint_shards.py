@@ -125,5 +125,6 @@ def finished_checkpoint(wanted: Any, output_dir: str) -> Any:
 
 
 def _step_of(checkpoint: Path) -> int:
+    """Return the step in a folder name such as `checkpoint-500`; 0 if it has none."""
     number = checkpoint.name.rpartition("-")[2]
     return int(number) if number.isdecimal() else 0

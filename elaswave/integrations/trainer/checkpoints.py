@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from elaswave.integrations.trainer.sharded_files import ShardedFiles
 
 HOW_TO_RESUME = "To resume, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
-SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
+# Fields of the Trainer's state that only the saving worker sets.
+SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,7 +48,7 @@ class Checkpoints:
         return Runtime(self.job)
 
     def begin_training(self, resumed: str | None, *, can_resume: bool) -> None:
-        """Claim the output folder, and save there at a stop. Unless the Trainer `can_resume`, the job saves then."""
+        """Claim the output folder, and arrange a checkpoint at a stop; without `can_resume`, the job writes its own."""
         runtime = self._runtime
         args = self.trainer.args
         is_resumed_here = resumed is not None and Path(resumed).resolve() == self._folder.resolve()

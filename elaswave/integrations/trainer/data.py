@@ -42,7 +42,7 @@ class EpochData:
         self.limit = data_parallel.limit_by_batches(self.loader, self.data_ranks) if is_known else None
 
     def as_counted(self, own: Any) -> Any:
-        """Return the loader by whose length the Trainer counts its steps: the rank's `own`, with a batch a round."""
+        """Wrap the rank's `own` loader, so that its length is a rank's batches per epoch, from which steps follow."""
         if (data := rank_data_of(self.loader)) is not None:
             rounds = data.length
         else:
@@ -95,6 +95,8 @@ class EpochData:
 
 
 class _Shortened:
+    """A proxy of a loader that reports another length."""
+
     def __init__(self, loader: Any, length: int) -> None:
         self._loader = loader
         self._length = length

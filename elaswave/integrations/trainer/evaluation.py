@@ -110,7 +110,7 @@ class RoundLosses(NamedTuple):
 
 
 class _HookWithRanks:
-    """A script's hook that sees all ranks if the workers share the rounds. It has the attributes of that hook."""
+    """A proxy of a script's hook, which sees the real rank and world size if the workers share the evaluation."""
 
     def __init__(self, hook: Callable[..., Any], rounds: Rounds) -> None:
         self.__wrapped__ = hook
@@ -144,8 +144,8 @@ class _Evaluation:
         dispatches = args.accelerator_config.dispatch_batches is not False
         self.loader = RoundLoader(dataloader, self._rounds, dispatches=dispatches, shows_rank_0=self._needs_inputs)
         self._plain_predict = trainer.prediction_step
-        self._predict: Any = None  # with the arguments of the present round
-        self._computed = deque[list[Prediction]]()  # ahead of the Trainer's loop
+        self._predict: Any = None  # `prediction_step`, bound to the arguments of the present round
+        self._computed = deque[list[Prediction]]()  # rounds that were computed ahead of the Trainer's loop
         self._process_logits = trainer.preprocess_logits_for_metrics
         self._main_input_name = getattr(trainer.model, "main_input_name", "input_ids")
 
@@ -185,6 +185,7 @@ class _Evaluation:
         metrics = self._combine([part.metrics for part in by_rank]) if self._combine else by_rank[0].metrics
         for name, values in metrics.items():
             lists.setdefault(name, []).extend(values)
+        # Regroup by field of `Prediction`, without the last one, `metrics`.
         losses, *parts = copy_to_device([*zip(*by_rank, strict=True)][:-1], trainer.args.device)
         logits, labels, main_input = (self._gathered(part) for part in parts)
         if main_input is not None:

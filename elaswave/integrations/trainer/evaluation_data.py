@@ -19,7 +19,7 @@ from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
 
-NO_REMAINDER = -1  # Accelerate's word for: nothing is cut off the last round
+NO_REMAINDER = -1  # Accelerate's value for a last round without padding
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
 LOADER_OPTIONS += ("prefetch_factor",)
 UNDIVIDED = (
@@ -135,7 +135,7 @@ class RoundLoader:
             return sorted({self._shown_rank, *self._rounds.own_ranks})
 
         def batch_of(load: Callable[[int], Any], first: int, rank: int) -> Any:
-            for earlier in (other for other in needed_ranks() if other < rank):  # they are loaded ahead in this order
+            for earlier in (other for other in needed_ranks() if other < rank):  # they are prefetched in this order
                 load(first + earlier)
             return copy.deepcopy(load(first + rank))
 
@@ -242,7 +242,7 @@ class _Drawn(list[Any]):
         self.drop_last = getattr(batch_sampler, "drop_last", False)
 
     def __iter__(self) -> Iterator[Any]:
-        return map(list, super().__iter__())  # Accelerate extends the last one
+        return map(list, super().__iter__())  # copies, as Accelerate extends the last batch in place
 
 
 def indices_by_rank(loader: Any, ranks: int, *, is_prepared: bool) -> list[list[Any]] | None:

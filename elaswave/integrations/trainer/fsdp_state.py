@@ -27,6 +27,7 @@ class FsdpState:
             self._show()
 
     def begin_training(self) -> None:
+        """Report FSDP as enabled from now on, unless the trainer generates; warn if it was reported as off so far."""
         if not self._trainer.is_fsdp_enabled:
             line = ALWAYS_OFF if self._generates else OFF_UNTIL_TRAINING
             world.tell(line.format(name=type(self._trainer).__name__))

@@ -54,11 +54,12 @@ class RankLoader(DataLoaderShard):
 
 
 class EvaluationLoader(DataLoaderShard):
-    """A rank's prepared evaluation loader. Where the ranks can't divide a loop of the script, that gets all batches."""
+    """A rank's prepared evaluation loader. Where the ranks can't divide the work, a loop over it gets all batches."""
 
-    _is_read_in_batches = False
+    _is_read_in_batches = False  # the script has looped over it within a batch
 
     def __len__(self) -> int:
+        """Return the rank's number of batches if the next loop is likely to be divided, and otherwise that of all."""
         is_divided = (
             world.is_complete and not self._is_read_in_batches
             if world.place is Place.BATCH
@@ -120,6 +121,7 @@ class Preparation:
             yield
 
     def __call__(self, loader: Any, *args: Any, **more: Any) -> Any:
+        """Prepare a loader with the batches of all ranks. Return it, or the rank's own loader, which refers to it."""
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
         own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
@@ -135,6 +137,7 @@ class Preparation:
         return own
 
     def _of_rank(self, loader: Any, *args: Any, **more: Any) -> Any:
+        """Prepare a training loader for this rank, and give it whichever of our two subclasses fits its class."""
         with data_parallel.keeping_order(loader):
             return _as(DispatchedLoader, _as(RankLoader, self._prepare(loader, *args, **more)))
 
@@ -158,7 +161,7 @@ def _settings_of(prepared: Any) -> list[Any]:
 
 
 def _as(kind: type, prepared: Any) -> Any:
-    """Give a prepared loader the class `kind`, if that is derived from its own."""
+    """Change a prepared loader's class to `kind`, if `kind` is a direct subclass of it; return the loader."""
     if type(prepared) is kind.__base__:
         vars(object)["__class__"].__set__(prepared, kind)  # its own `__class__` is a property
     return prepared

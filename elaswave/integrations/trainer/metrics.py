@@ -5,7 +5,8 @@ from typing import Any
 from elaswave.script.loop.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
-COUNTERS = ("_tokens", "_flos", "_items", "_num_tokens")  # what else a batch logs under a name like a metric's
+# Logged with an underscore, as metrics are, but they are counts.
+COUNTERS = ("_tokens", "_flos", "_items", "_num_tokens")
 
 
 def is_trl_trainer(trainer: Any) -> bool:
@@ -25,7 +26,7 @@ def _is_metric(name: str) -> bool:
 
 
 class StepMetrics:
-    """Numbers that TRL's trainers collect in each batch and log later: on every worker, those that rank 0 has."""
+    """Collects the metrics of TRL's trainers over a step's batches, so that every worker ends up with rank 0's."""
 
     def __init__(self, trainer: Any, step: Step) -> None:
         self._trainer = trainer

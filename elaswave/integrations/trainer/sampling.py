@@ -34,7 +34,7 @@ UNSENDABLE = (
 
 
 class RankSamples(NamedTuple):
-    """What `get_batch_samples` has done on one rank.
+    """The results and side effects of `get_batch_samples` on one rank.
 
     Attributes:
         edits: for each batch, its keys and the entries that have changed; or None and the batch if it is no mapping.
@@ -66,6 +66,7 @@ class SampledSteps(TrainerSteps):
         runtime.reseed(step)
 
     def _sample_together(self, step: Step) -> None:
+        """Run `get_batch_samples` for every rank, shared among the workers, and store the results of all ranks."""
         runtime = self._runtime
         sampling = _Sampling(self._trainer, runtime.load_ahead(step), step, self.ranks)
         with runtime.unrecorded(), without_generation():
@@ -108,10 +109,12 @@ class _Sampling:
         device = trainer.args.device
         numbers = range(rank, math.ceil(self._num_batches / self._ranks) * self._ranks, self._ranks)
         given = [send_to_device(copy.deepcopy(self._load(number)), device) for number in numbers]
-        entries = [dict(batch) if isinstance(batch, Mapping) else {} for batch in given]  # keeps their ids unique
+        # Keeps the values alive, so that their ids aren't reused.
+        entries = [dict(batch) if isinstance(batch, Mapping) else {} for batch in given]
         versions = [{key: _version_of(value) for key, value in batch.items()} for batch in entries]
         before = dict(vars(trainer))
-        self._show_end(self._step.epoch > 0 and self._step.batches.start == 0)  # that of the epoch before
+        # At the start of a later epoch, a prepared loader still shows the end of the one before.
+        self._show_end(self._step.epoch > 0 and self._step.batches.start == 0)
         with self._without_count_of_filler(has_filler=numbers[-1] >= self._num_batches):
             batches, items = trainer.get_batch_samples(self._as_loader_yields(given), len(given), device)
         check_same_number(batches, len(given))
@@ -122,6 +125,7 @@ class _Sampling:
         return fetch((edits, items, {name: value for name, value in assigned.items() if states.is_storable(value)}))
 
     def _as_loader_yields(self, batches: Sequence[Any]) -> Iterator[Any]:
+        """Yield the batches, and set `end_of_dataloader` at the epoch's last one, as a prepared loader does."""
         for number, batch in enumerate(batches, 1):
             self._show_end(self._step.ends_epoch and number == len(batches))
             yield batch
@@ -147,18 +151,19 @@ class _Sampling:
 
 
 def _version_of(value: Any) -> Any:
-    """Return what changes when an entry of a batch is replaced or written to."""
+    """Return a fingerprint of a batch's entry, which changes when the entry is replaced or written to."""
     return (id(value), value._version) if isinstance(value, torch.Tensor) else digest_with_objects(value)
 
 
 def _edit_of(batch: Any, versions: Mapping[Any, Any]) -> tuple[Any, Any]:
-    """Return what `_edited` needs to make this batch of the one whose entries had these `versions`."""
+    """Return a batch's keys, and its entries that no longer have these `versions`; `_edited` applies the result."""
     if not isinstance(batch, Mapping):
         return None, batch
     return [*batch], {key: value for key, value in batch.items() if _version_of(value) != versions.get(key)}
 
 
 def _edited(loaded: Any, keys: Sequence[Any] | None, changed: Any) -> Any:
+    """Apply a result of `_edit_of` to a freshly `loaded` batch, and return the edited batch."""
     if keys is None:
         return changed
     entries = {key: changed[key] if key in changed else loaded[key] for key in keys}

@@ -139,11 +139,11 @@ class ShardedFiles:
             try:
                 write()
             finally:
-                args.save_total_limit = limit
+                args.save_total_limit = limit  # `write_scheduler` has cleared it
             if not has_weights:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
-        state_files.settle_saves(self.engine)  # completing an earlier one would delete or count this one
+        state_files.settle_saves(self.engine)  # an earlier save that ends later would delete or count this checkpoint
         self._write_on_main(write_checkpoint, has_weights=has_weights and not has_model)
 
     def write_scheduler(self, folder: str) -> None:

@@ -57,7 +57,7 @@ def shard_models(trainer: Any, job: Job, sharding: Sharding, max_steps: int) -> 
         follows_in_float32 = getattr(args, "sync_ref_model", False) and not sharding.stays_whole
         if trained.isdisjoint(map(optimized, model.parameters())) and not follows_in_float32:
             model.requires_grad_(False)  # a reference or a teacher, which needs no float32 weights
-        # It may have other blocks, and no backward pass frees them.
+        # Its block classes may differ from the trained model's, and no backward pass frees its gathered weights.
         of_model = replace(sharding, block_classes=(), reshard_after_forward=True, activation_checkpointing=False)
         shard_model(model, of_model, mesh, optimizers=[trainer.optimizer])
     for model in () if sharding.stays_whole else (trainer.model, *large):

@@ -26,7 +26,7 @@ class TrueForScript:
     """A flag that is true for the script's own code, and false for libraries."""
 
     def __bool__(self) -> bool:
-        return is_script_reading("")
+        return is_script_reading("")  # no name: only a direct read by the script counts
 
 
 class ConfigForScript:

@@ -82,8 +82,8 @@ class TrainerSteps:
         offer_module(trainer.model)  # for `compute_loss`, and as `model_wrapped`
         self._trainer = trainer
         self._job = job
-        self._counts: Mapping[int, Any] = {}  # the items and the tokens of each batch of the step
-        self._tokens_before = 0  # that the Trainer had seen before the step
+        self._counts: Mapping[int, Any] = {}  # by batch number, [items, tokens] of each batch of the step
+        self._tokens_before = 0  # the Trainer's count of tokens before the step
         config = trainer.accelerator.parallelism_config
         self._tensor_size, self._context_size = (config.tp_size, config.cp_size) if config else (1, 1)
         self._group_size = self._tensor_size * self._context_size
@@ -132,7 +132,7 @@ class TrainerSteps:
         yield from self._compute_batches(model, step)
         if not step.whole:
             raise StepAbandoned
-        # The Trainer adds up those of all ranks, although tensor-parallel ones have the same.
+        # The stock Trainer sums these counts over all ranks, though tensor-parallel ranks have the same batch.
         trainer.state.num_input_tokens_seen = self._tokens_before + int(step.total("_tokens")) * self._tensor_size
         trainer.current_flos += step.total("_flos") * self._tensor_size
         self._add_loss(self._end_step(step))
@@ -169,11 +169,11 @@ class TrainerSteps:
 
     @property
     def _counts_tokens_ahead(self) -> bool:
-        """Whether a batch sees the tokens of the earlier rounds of its step."""
+        """Whether tokens are counted before a step, as its later rounds must see the count of its earlier ones."""
         return counts_tokens(self._trainer.args) and self.batches_per_step > self.ranks
 
     def _tokens_ahead(self, inputs: Any) -> int:
-        """Return the tokens that the Trainer will count for a batch, if later batches of the step see them."""
+        """Return the tokens that the Trainer will count for a batch; 0 unless `_counts_tokens_ahead`."""
         if not self._counts_tokens_ahead:
             return 0
         state = self._trainer.state
@@ -261,7 +261,7 @@ class TrainerSteps:
         """Run the forward and backward passes of a batch, and log its loss, tokens and operations with the step.
 
         `items` is the `num_items_in_batch` for `training_step`. `loss_factor` scales only the logged loss.
-        `counted` has the `_versions_in` the batch whose tokens were counted ahead, if they were.
+        `counted` is the batch's `_versions_in` when its tokens were counted ahead, or None if they weren't.
         """
         trainer = self._trainer
         tokens_before = trainer.state.num_input_tokens_seen
@@ -320,7 +320,7 @@ def check_same_number(sampled: Sized, taken: int) -> None:
 
 
 def _versions_in(batch: Any) -> dict[Any, Any]:
-    """Return what changes when a tensor of a batch is replaced, removed or written to."""
+    """Return a fingerprint of a batch, which changes when one of its tensors is replaced, removed or written to."""
     entries = batch.items() if isinstance(batch, Mapping) else ()
     return {
         key: (WeakIdRef(value), value.is_inference() or value._version)
@@ -330,4 +330,5 @@ def _versions_in(batch: Any) -> dict[Any, Any]:
 
 
 def _total_of(counts: Mapping[int, float | None]) -> float:
+    """Return the sum of the batches' item counts, but at least 1. A batch without a count adds 1."""
     return max(1.0, sum(1.0 if count is None else count for count in counts.values()))

@@ -28,11 +28,11 @@ LEAVES_EPOCH = "an epoch can't be left before its end", "set should_training_sto
 
 
 class _EpochGoesOn(Exception):
-    """Leaves the Trainer's loop behind a step, before it would end the epoch."""
+    """Raised to leave the Trainer's loop after a step, before that loop would end the epoch."""
 
 
 class _View:
-    """An object as the Trainer's loop sees it, with some attributes of its own. Other code has the object itself."""
+    """A proxy that overrides some attributes of an object for the Trainer's loop only; other code sees the object."""
 
     def __init__(self, viewed: Any, **own: Any) -> None:
         vars(self).update(own, viewed=viewed)
@@ -48,7 +48,7 @@ class _View:
 
 
 def stock_function_of(run_epoch: Any) -> Callable[..., None]:
-    """Return the function behind the `_run_epoch` that the elastic class inherits; raise NotElastic for another's."""
+    """Return the function behind the inherited `_run_epoch`; raise NotElastic unless it is transformers' own."""
     function = run_epoch.__func__
     if function.__globals__ is not vars(transformers.trainer):
         raise NotElastic("Trainer._run_epoch", function.__qualname__, *OTHER_LOOP)
@@ -109,6 +109,7 @@ class StockStep:
         return False
 
     def _view_of_trainer(self) -> _View:
+        """Return the proxy that the Trainer's loop gets as `self`, which routes its main calls to this object."""
         handler = _View(
             self._trainer.callback_handler,
             on_substep_end=self._end_substep,
@@ -139,14 +140,14 @@ class StockStep:
         return [None] * self._computation.substeps_in(self._step), None
 
     def _compute_round(self, *_: Any) -> torch.Tensor:
-        """Compute batches until hooks are due, or the gradients of the step are summed."""
+        """Replace `training_step`: compute batches until hooks are due, or the step's gradients are summed."""
         vars(self._trainer.control).update(self._deferred_stops)
         gradient_state = self._trainer.accelerator.gradient_state
         is_last = gradient_state.sync_gradients
         next(self._rounds, None)
         gradient_state._set_sync_gradients(is_last)
         self._update_role()
-        return torch.zeros((), device="cpu")
+        return torch.zeros((), device="cpu")  # `TrainerSteps` adds up the real loss
 
     def _end_substep(self, *arguments: Any) -> Any:
         """Call `on_substep_end`. A stop waits for the step's end, as the other workers need this one's batches."""
@@ -179,7 +180,10 @@ class StockStep:
         return control
 
     def _log_save_evaluate(self, _loss: Any, _norm: Any, *rest: Any, **more: Any) -> None:
-        """Pass the job's values on. A successor of the main worker has only replayed the step, and got them since."""
+        """Call the Trainer's `_maybe_log_save_evaluate` with the job's loss, gradient norm and learning rate.
+
+        The loop's own values would be wrong in a new main worker, which has only replayed the step.
+        """
         trainer = self._trainer
         norm, more["learning_rate"] = self._progress.last_update
         trainer._maybe_log_save_evaluate(trainer._tr_loss, norm, *rest, **more)
@@ -197,7 +201,7 @@ class StockStep:
 
 @contextmanager
 def _as_if_iterated(loader: Any, step: Step) -> Iterator[None]:
-    """Set what a prepared loader tells Accelerate when it yields a step's batches; the job reads them in its place."""
+    """Make a prepared loader look to Accelerate as if it yielded a step's batches, which the job reads itself."""
     if not isinstance(loader, DataLoaderStateMixin):
         yield
         return
