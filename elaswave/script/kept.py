@@ -128,10 +128,10 @@ class Kept:
         self.tree = ModuleTree(self.modules)
         self.optimizers: list[Optimizer] = []
         self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
-        self.given: list[Any] = []  # as the script has them
+        self.given: list[Any] = []  # the script's own objects; `objects` wraps those without a `state_dict`
         self._checked_optimizers: set[int] = set()
-        self._checked_values: dict[Any, Any] = {}
-        self._digested_apart: dict[str, nn.Parameter] = {}
+        self._checked_values: dict[Any, Any] = {}  # what `check_storable` has accepted already
+        self._digested_apart: dict[str, nn.Parameter] = {}  # the parameters that `add_digests` covers
         self._loop_parameters: list[nn.Parameter] = []
         self._models: list[list[nn.Parameter]] = []  # the parameters of each module, as walking them takes long
         self._setup_at_loop_start: dict[SetupKey, Any] = {}
@@ -230,6 +230,7 @@ class Kept:
         for kept_object in self.objects:
             if isinstance(kept_object, KeptValues):
                 for key, value in kept_object.values.items():
+                    # The default is `self`, as None may be a value.
                     if self._checked_values.get((id(kept_object), key), self) is not value:
                         states.storable({key: value}, "values")
                         self._checked_values[id(kept_object), key] = value
@@ -298,7 +299,7 @@ class Kept:
     def name_of_buffer(self, ref: tuple[nn.Module, str] | None) -> str:
         """Return a buffer's name in its model, given its module and its name there; empty if it isn't found."""
         names = (name for name, *owner_and_name in self._all_buffers() if tuple(owner_and_name) == ref)
-        return next(names, "").partition(".")[2]
+        return next(names, "").partition(".")[2]  # without the model's number
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         return {name: tuple(parameter.shape) for name, parameter in self.module_parameters().items()}
@@ -343,6 +344,7 @@ class Kept:
         for name, parameter in named.items():
             digests.add(name, ((0, flat(parameter).numel()),), {"": flat(parameter)})
         results = digests.results()
+        # The lowest bit is `requires_grad`.
         return {name: 2 * results.get(name, 0) + parameter.requires_grad for name, parameter in named.items()}
 
     def begin_loop(self) -> None:

@@ -173,7 +173,7 @@ class OnceStore:
         """Copy to `target`, for a checkpoint, the results that exist by the end of a step and that later steps need."""
         results = {name: data for (span, name), data in self._unwritten.items() if span.first <= step < span.last}
         for span, folder in self._spans().items():
-            for path in folder.glob("[!.]*") if span.first <= step < span.last else ():
+            for path in folder.glob("[!.]*") if span.first <= step < span.last else ():  # hidden files are unfinished
                 with suppress(OSError, ValueError):
                     results[path.name] = _read(path)
         for name, data in results.items():

@@ -127,8 +127,8 @@ def why_not_whole(optimizer: torch.optim.Optimizer) -> str:
         return weights, _shared_values(trial)
 
     try:
-        together, settings = stepped([0, 1])
-        apart = [stepped(seeds) for seeds in ([0], [1], [])]
+        together, settings = stepped([0, 1])  # as one worker that has all parameters
+        apart = [stepped(seeds) for seeds in ([0], [1], [])]  # as two workers with half each, and one with none
     except Exception as error:
         return _describe(error)
     weights_apart = [weight for weights, _ in apart for weight in chain(*weights)]
@@ -158,6 +158,7 @@ def step_apart(
     trial = _stand_in(optimizer, [[parameter] if other is group else [] for other in optimizer.param_groups])
     vars(trial).update(_constants(optimizer))
     trial.state[parameter] = state
+    # Bypass torch's wrapper, which would call the global step hooks.
     inspect.unwrap(type(trial).step, stop=lambda step: not getattr(step, "hooked", False))(trial)
     return trial.state[parameter]
 
@@ -244,7 +245,7 @@ def _construct_state(
     if not optimizer.state:
         return
     stored = vars(optimizer) | optimizer.defaults
-    names = [*inspect.signature(type(optimizer)).parameters][1:]
+    names = [*inspect.signature(type(optimizer)).parameters][1:]  # the first argument is the parameters
     groups = [{**group, "params": [*group["params"]]} for group in trial.param_groups]
     try:
         with torch.random.fork_rng(devices=[]):

@@ -140,7 +140,7 @@ def _changes_of_set_epoch(kind: LoopKind) -> list[str]:
 
 
 def data_marks(kind: LoopKind) -> dict[str, bool]:
-    """Return the entries by which a state or a position tells what its run keeps from its start."""
+    """Return the checkpoint entries for those rules of data loading that are fixed when a run starts."""
     kept = {BY_RANK_KEY: kind.loads_by_rank, BY_SUBSTEP_KEY: kind.batches_by_substep}
     return {key: True for key, holds in kept.items() if holds}
 

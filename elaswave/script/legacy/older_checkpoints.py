@@ -93,10 +93,10 @@ def _named(module: str, name: str) -> Any:
 
 def _new(kind: str, *body: Any) -> Any:
     """Make an empty object of a stored kind; for the kind "code", return the named class or function itself."""
-    if kind in ("Tensor", "Parameter"):
+    if kind in ("Tensor", "Parameter"):  # `body` has the dtype, the shape and the device
         tensor = torch.zeros(body[1], dtype=getattr(torch, body[0]), device=body[2])
         return tensor if kind == "Tensor" else nn.Parameter(tensor, requires_grad=tensor.is_floating_point())
-    if kind == "array":
+    if kind == "array":  # `body` has the dtype and the shape
         return np.zeros(body[1], body[0])
     if kind == "deque":
         return deque(maxlen=body[0])
@@ -122,7 +122,7 @@ def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
     ((kind, body),) = value.items()
     if kind == "object":
         return by_path[body[0]]
-    if kind == "tuple":
+    if kind == "tuple":  # `body` has the module and name of the class, and then the items
         make = _named(*body[:2])
         parts = _read(body[2], by_path)
         return make(*parts) if hasattr(make, "_fields") else make(parts)

@@ -38,7 +38,7 @@ class UnusedGradients:
         self._gradient_before_loop = self._smallest_gradient()
         self._is_updated = False  # an optimizer has stepped since the last commit
         self._committed: Committed | None = None
-        self._first_unused = 0  # of the steps since the last update; 0: none
+        self._first_unused = 0  # the first step since the last update whose gradients went unused; 0 if none
         self._was_suspect = False  # the last update has followed unused steps
 
     def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:

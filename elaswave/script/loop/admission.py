@@ -42,7 +42,7 @@ class MemberProgress(NamedTuple):
     can_join: bool
     has_replayed: bool
     has_job_begun: bool
-    is_recovering: bool
+    is_recovering: bool  # the member has not completed its recovery from a failure
     waits_for_ranks: bool
     is_announced: bool
     wants_values: bool
@@ -101,17 +101,18 @@ class Admission:
         They tell only the first worker, so the answer is True on all others.
         """
         self._listen_for_signals()
-        if not (self._member.has_committed_step or self._member.training_index):  # all begin together
+        if not (self._member.has_committed_step or self._member.training_index):  # the job starts, so wait for all
             self._member.world().wait(list(self.ready_signals.values()))
         elif self._expects_signals and not self._wait_for_signals(self._patience_s):
             self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
         return not self._not_ready()
 
     def admit_within(self, limit_s: float) -> bool:
-        """Wait in a recovery until all new members have replayed all steps, and admit them.
+        """During a recovery, wait until all new members have replayed all steps, and admit them.
 
         Returns False if they haven't within the limit.
         """
+        # Half of the timeout, so that the members that wait for this one don't give up.
         deadline = Deadline(min(limit_s, self._member.mesh.timeout_s / 2), self._member.recorder.clock)
         while self._new_members():
             if not self._welcome_within(deadline.left_s()):
@@ -148,7 +149,7 @@ class Admission:
     def _wait_for_signals(self, timeout_s: float) -> bool:
         """Wait up to the timeout for the new members' ready signals, and return whether all have come.
 
-        New members lack a few steps at most. Without a wait they would lack further ones each time.
+        New members are a few steps behind at most. If the others never waited, they would stay behind forever.
         """
         self._expects_signals = False
         with suppress(DeadlineExceeded):
@@ -231,7 +232,7 @@ class Admission:
 
     @property
     def _is_left_behind(self) -> bool:
-        """Whether the others have entered a view that has interrupted nothing, as one with a further member."""
+        """Whether the others are in a newer membership view. One that only adds a member raises no PeerLost."""
         return self._member.mesh.inbox.newest_peer_epoch > self._member.entered_epoch
 
     # -- both sides --------------------------------------------------------------------------------------------
@@ -303,7 +304,7 @@ class Admission:
     def _pass_rank_values(self, peers: Sequence[int]) -> Any:
         """Send replacements the variables of their ranks, and those that all ranks have in common.
 
-        On these new members, it returns what `RankCatchUp` needs.
+        On the replacements, it returns the ranks' variables and the place in the script where the survivors wait.
         """
         loop = self._loop
         ranks = loop.ranks
@@ -430,7 +431,8 @@ class Admission:
         data = gather_json(world, own_data)
         admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
         with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
-        staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}  # others may wait for their groups
+        # A new member stays inactive until its model-parallel group is complete.
+        staying = {*workers.ids, *loop.engine.able_to_compute(with_state)}
         active = [*filter(staying.__contains__, with_state)]
         regrouping = loop.regrouping
         regrouping.regroup(regrouping.in_order(active, regrouping.main_among(active, workers.ids[0])))
@@ -462,7 +464,7 @@ class Admission:
                     states.send_to(world, engine.state_to_send(), source, joining)
             return
         choose_denormals(self._member, Denormals(denormals))
-        agreements = 0
+        agreements = 0  # the job's count of completed agreement rounds, which a joining member continues
         if world.rank in joining:
             state = states.send_to(world, engine.outdated_state(), source, joining)
             workers.bytes_received += sum(leaf.nbytes for leaf in tree_leaves(state) if _is_dense(leaf))
@@ -497,5 +499,5 @@ def _is_dense(value: object) -> bool:
 
 
 def _signal() -> torch.Tensor:
-    """Return the tensor for a message that says nothing but that it has come."""
+    """Return a dummy payload for a message of which only the arrival matters."""
     return torch.zeros(1, dtype=torch.int64)

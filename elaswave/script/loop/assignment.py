@@ -42,7 +42,7 @@ class BatchAssignment:
         self.counts = True
         self.done: dict[int, dict[str, Any]] = {}
         self._filled = set[int]()
-        self._redistributed: tuple[int, Computed] = -1, ()
+        self._redistributed: tuple[int, Computed] = -1, ()  # the agreement count at the last failure, and who had what
 
     def begin(self, batches: int) -> None:
         """Start a pass over so many batches, of which none is computed yet."""
@@ -52,6 +52,7 @@ class BatchAssignment:
         self.begin_anew()
 
     def begin_anew(self) -> None:
+        """Forget which batches of the pass this worker has computed."""
         self.done = {}
         self._filled = set()
 
@@ -60,7 +61,7 @@ class BatchAssignment:
 
         With 0 ranks there are no fillers.
         """
-        self.num_fillers = ranks and -len(self.all_batches) % ranks
+        self.num_fillers = ranks and -len(self.all_batches) % ranks  # up to the next multiple of `ranks`
 
     def end(self) -> None:
         self.begin(0)
@@ -89,7 +90,7 @@ class BatchAssignment:
     @property
     def is_own(self) -> bool:
         """Whether the other ranks rely on this computation of the current batch."""
-        return self.counts or self.current >= len(self.all_batches)
+        return self.counts or self.current >= len(self.all_batches)  # numbers beyond the pass are fillers
 
     @property
     def first_left(self) -> int | None:
@@ -106,6 +107,7 @@ class BatchAssignment:
         agreed, computed = self._redistributed
         size = len(self.all_batches)
         ranks = self._ranks
+        # Batches are redistributed only in the pass in which the members have changed.
         if computed and agreed == self._workers.agreements and not ranks.are_real:
             planned = share_of_rest(self._workers.own_id, computed, size, ranks.size or size)
         else:
@@ -114,7 +116,7 @@ class BatchAssignment:
 
     @property
     def turn(self) -> int:
-        """The place of this worker among those that share the batches."""
+        """This worker's index among those that divide the batches, counted from the main worker."""
         return self._ranks.turn_after_main
 
     @property
@@ -130,7 +132,7 @@ class BatchAssignment:
         return number * self.pieces + self.piece
 
     def even_share(self, batches: int) -> Sequence[int]:
-        """Return this worker's share of so many batches, if the members stay the same.
+        """Return the numbers of this worker's batches in a pass of so many, if the members stay the same.
 
         If the script has ranks, the share consists of all batches of some ranks.
         """

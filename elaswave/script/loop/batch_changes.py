@@ -31,7 +31,7 @@ class BatchChanges:
         self.before: Capture | None = None
         self.in_batches: Changed = {}
         self._after_first_batch: Capture | None = None
-        self._before_hooks: Capture | None = None  # the first ones since that batch
+        self._before_hooks: Capture | None = None  # captured before the first hooks that follow that batch
         self._has_called_hooks = False
         self._has_ended_pass = False
 
@@ -63,7 +63,7 @@ class BatchChanges:
             self._before_hooks = self._loop.ranks.snapshots.capture()
 
     def end_batches(self, after: Capture) -> None:
-        """Find what the batches have changed, given a capture behind them whose reads are finished."""
+        """Find what the batches have changed, given a capture taken after them and already copied to the host."""
         self._has_ended_pass = True
         self.in_batches = self._between(self.before, after)
         if self._after_first_batch is not None:
@@ -77,6 +77,7 @@ class BatchChanges:
         return outermost(self.in_batches.keys() - within(self.in_batches, self.paths))
 
     def learn(self, reports: Sequence[Sequence[str]]) -> None:
+        """Add the variables in all workers' `report` to those that batches are known to change."""
         add_outermost(self.paths, (path for paths in reports for path in paths))
 
     def may_be_carried(self) -> bool:

@@ -66,20 +66,20 @@ class BatchCollectives:
         self.were_imitated = False
         self.has_called = False
         self.has_guessed = False
-        self._are_of_script = False  # its own code calls some, and may keep what they return
-        self._own_size = 0  # these two as the calls of this worker have shown them
-        self._has_script_called = False
+        self._are_of_script = False  # the script's own code calls collectives, and may keep their results
+        self._own_size = 0  # like `size`, but as seen by this worker alone
+        self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
         self._stored_ranks = StoredRanks(loop)
         self._batch: OpenBatch | None = None
         self._knowledge = dict[Place, Knowledge]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
         self._has_guessed_wrong = False  # in any pass
         self._is_repeated = False
-        self._has_results = False  # the knowledge is of this step, and of all its rounds
-        self._num_pauses = 0  # for hooks, in the present pass
+        self._has_results = False  # `_knowledge` has the results of all rounds of this step
+        self._num_pauses = 0  # how often the present pass has paused between rounds to run hooks
         self._pauses_before_work: int | None = None  # that number when the pass's latest batch began its work
-        self._has_passed = False
-        self._failed_at = -1  # the number of agreements
+        self._has_passed = False  # at least one pass has ended
+        self._failed_at = -1  # `workers.agreements` at the last failure; equal to it until that pass ends
 
     # -- the course of a pass ----------------------------------------------------------------------------------
 
@@ -117,10 +117,10 @@ class BatchCollectives:
             self._batch = interrupted
 
     def begin_work(self) -> None:
-        """Record that the script has come to what it does for each batch.
+        """Record that the script begins the batch's own computation, as opposed to the hooks before it.
 
-        Before the first work that may get guesses, its variables are saved, so that what it makes of them leaves no
-        trace.
+        If collectives may return guessed results, the script's variables are saved before the pass's first batch, so
+        that the effects of a wrong guess can be undone.
         """
         if self._batch is None:
             return
@@ -386,4 +386,4 @@ def have_all_results(reports: Sequence[Any]) -> bool:
 
     `reports` has each worker's `BatchCollectives.report`.
     """
-    return all(report[-1] for report in reports if report)
+    return all(report[-1] for report in reports if report)  # the last field is `_has_results`

@@ -78,9 +78,9 @@ class Boundaries:
         self._workers = loop.workers
         self._status = loop.status
         self.is_one_ahead = False
-        self.begins_later_training = False  # with the next loop, whose state only the first worker makes
+        self.begins_later_training = False  # the next loop begins a further training, from the first worker's state
         self._has_started_training = False
-        self._awaits_main = False  # as all have agreed
+        self._awaits_main = False  # some worker has reported that the job waits for a new main worker
         self._had_news = False  # the last exchange of reports has told something that a worker must not miss
 
     # -- the start ---------------------------------------------------------------------------------------------
@@ -116,7 +116,7 @@ class Boundaries:
         rows = workers.gather(
             f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited_script_state)]
         )
-        loop_index, first_identity, is_resumed = rows[0]
+        loop_index, first_identity, is_resumed = rows[0]  # the first worker decides
         for _, identity, _ in rows:
             if names := [name for name, value in first_identity.items() if identity.get(name) != value]:
                 why = "workers begin it with different values; start every worker with the same"
@@ -226,14 +226,14 @@ class Boundaries:
     def _have_others_gone_on(self, *, is_last: bool) -> bool:
         """Recover from a failure in an exchange, and return whether others have completed it and found nothing to do.
 
-        Those that share a model come back from their next step; but after the last one of a loop they don't.
+        With a sharded model they abandon their next step and repeat the exchange, unless this was the loop's last step.
         """
         loop = self._loop
         agreements_before = self._workers.agreements
         self._workers.recover()
         if not (loop.engine.computes_alone or is_last) or self._workers.agreements == agreements_before:
             return False
-        loop.script.main_values.learn({})
+        loop.script.main_values.learn({})  # the others went on, so the main worker had no changed values to send
         return True
 
     def _exchange_reports(self, activity: str) -> bool:

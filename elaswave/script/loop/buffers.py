@@ -113,7 +113,7 @@ class Buffers:
         self._refs = [ref for ref in refs if self._rules.get(ref, FIRST) == FIRST]
         self._all_refs = [*(ref for statistics in self._statistics for ref in statistics.refs), *self._refs]
         self._cache_attributes = CacheAttributes(owner for owner, _ in self._refs)
-        self._changed_by_first_batch: set[int] = set()  # by the first batch of the last pass
+        self._changed_by_first_batch: set[int] = set()  # indices into `_refs`, from the last pass
         self.changing_without_rule: list[BufferRef] = []
         self._tensors: list[torch.Tensor | None] = [None] * len(self._refs)
         self._start_values = list(self._tensors)
@@ -203,6 +203,7 @@ class Buffers:
             self.of_first_batch.buffers.update(enumerate(self._updated_parameters.of_first_batch, len(self._refs)))
 
     def _put_back(self, index: int) -> None:
+        """Give a module its original buffer tensor back, filled with the value from the start of the pass."""
         owner, name = self._refs[index]
         start_tensor = self._tensors[index]
         start_value = self._start_values[index]
@@ -230,7 +231,7 @@ class Buffers:
             sizes = [statistics.total.numel() for statistics in self._statistics]
             parts = total.split([*sizes, *map(len, self._embeddings.row_counts)])
             for statistics, part in zip(self._statistics, parts, strict=False):
-                statistics.commit(part.view(2, -1), batches)
+                statistics.commit(part.view(2, -1), batches)  # the high and the low fixed-point parts
             self._embeddings.commit(parts[len(sizes) :])
         parameter_values = list[torch.Tensor]()
         for index, value in sorted(first.buffers.items()):
@@ -266,6 +267,7 @@ class Buffers:
     def digest(self, results: Mapping[Any, int]) -> int:
         """Return one digest of all buffers, given the results of `add_digests`."""
         self._large_digests |= {
+            # `add_digests` gives a large buffer the key (LARGE_ELEMENTS, its index).
             key[1]: value for key, value in results.items() if isinstance(key, tuple) and key[0] == LARGE_ELEMENTS
         }
         return combine([results.get(SMALL_KEY, 0), *self._large_digests.values()])
@@ -350,7 +352,7 @@ class Statistics:
         if counts:
             self.total += _to_fixed_point(self._summand(present))
             self.has_moved = moved | self.has_moved
-        if moved is not False:
+        if moved is not False:  # on a device it is a tensor, and reading it would block the host
             self._put_back()
 
     def _summand(self, present: torch.Tensor) -> torch.Tensor:

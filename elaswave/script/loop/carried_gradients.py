@@ -35,7 +35,7 @@ class CarriedGradients:
         self._hidden: Gradients = {}
         self._are_shown = False
         self._displaced: list[torch.Tensor | None] = []  # what the step's sums had put into `.grad`
-        self._watched: dict[int, tuple[torch.Tensor, int]] = {}  # as the script has got them, with their versions
+        self._watched: dict[int, tuple[torch.Tensor, int]] = {}  # each gradient as the script got it, and its version
 
     def _present(self) -> Gradients:
         parameters = enumerate(self._kept.parameters())

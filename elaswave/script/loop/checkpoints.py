@@ -155,7 +155,7 @@ def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
 
 
 def marks_for_shapes(member: "Member", shapes: set[tuple[int, ...]]) -> Mapping[str, Any] | None:
-    """Return the marks of the checkpoint from which a model with parameters of these shapes will resume, if any.
+    """Return the manifest's scalars of the checkpoint that a model with these parameter shapes will resume, if any.
 
     This is for an adapter that needs them before the job keeps that model.
     """
@@ -174,6 +174,7 @@ def _origin_by_model(loop: "Loop", damage_of: folders.DamageCheck) -> Path | Non
 
 
 def _origin_for(member: "Member", has_model: Callable[[Manifest], bool], damage_of: folders.DamageCheck) -> Path | None:
+    """Return the checkpoint to resume from, or None. With `auto`, only one whose manifest `has_model` qualifies."""
     wanted = member.restart.checkpoint or member.config.checkpoint.resume
     if wanted != folders.AUTO:
         return folders.resolve(wanted, member.run_folder, damage_of) if wanted else None
@@ -310,7 +311,7 @@ class StateSaver:
                 with suppress(torch.OutOfMemoryError):  # the free memory may lie in pieces, or another process took it
                     return tensor.clone()
                 free_bytes = 0
-            member.await_device()  # next the host is deaf, but only as long as the copy takes
+            member.await_device()  # wait here, where failures are noticed: the blocking copy can't notice them
             return states.on_host(tensor)
 
         return copy_of
@@ -320,10 +321,11 @@ class StateSaver:
         return [self._checkpoints.save_report()]
 
     def learn(self, reports: Sequence[Any], *, informs_user: bool) -> None:
-        """Take all members' `report` of a step, to learn how their checkpoints fare.
+        """Record the progress and the failures of all members' checkpoint writes, given each one's `report`.
 
-        `informs_user`: this worker tells the user for all.
+        `informs_user`: this is the one worker that prints the warnings about them.
         """
+        # The reports belong to the step in progress; entry 0 is about the job's own series of checkpoints.
         self._checkpoints.learn(self._member.step + 1, [report[0] for report in reports], informs_user=informs_user)
 
     def wait(self) -> None:
@@ -336,6 +338,7 @@ class StateSaver:
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
         marks = start_seed.marks() | {key: True for key in (BY_RANK_KEY, BY_SUBSTEP_KEY) if key in state}
+        # `state["seed"]` has the job's seed, and then the script's.
         return replace(manifest, made=self._settings(state["seed"][1]), scalars=marks)
 
     def _settings(self, script_seed: int) -> dict[str, str]:

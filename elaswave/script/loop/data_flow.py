@@ -80,7 +80,7 @@ class DataFlow(RecordingMode):
         """Run an operation of torch, and record it with its operands and as the last writer of its results."""
         kwargs = kwargs or {}
         self._watch_parameters(args)
-        is_plain = hasattr(func, "tags")  # and not of a higher order
+        is_plain = hasattr(func, "tags")  # higher-order operators have no tags
         if is_plain and any(kind is not torch.Tensor for kind in types):
             return NotImplemented  # the subclass goes first, and comes back with plain tensors
         if self._is_paused or self._num_calls >= OPERATIONS_MAX or (is_plain and func.is_view):

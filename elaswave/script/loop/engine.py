@@ -218,9 +218,9 @@ class LoopEngine(Engine):
         """Raise PeerLost if an exchange in this worker's batches may have failed, before it reports their results."""
 
     def agree(self) -> bool:
-        """Agree with all workers to go on by the reports that they have exchanged.
+        """Confirm with all workers that each has received the exchanged reports and will act on them.
 
-        Returns False if a member has failed, and they don't.
+        Returns False if a member has failed first, in which case no worker acts on them.
         """
         return self.loop.workers.agree()
 
@@ -329,9 +329,9 @@ class LoopEngine(Engine):
         return {}
 
     def needing_ranks(self, size: int) -> AbstractContextManager[None]:
-        """Return a context for code of a script that needs the evaluation shares of all its ranks.
+        """Return a context for script code that needs every rank to compute its part of an evaluation.
 
-        Real ranks wait by themselves.
+        By default it does nothing, as workers that each act as one rank already wait for a missing one.
         """
         return nullcontext()
 
@@ -351,7 +351,7 @@ class LoopEngine(Engine):
         if loop.workers.is_first and self.has_whole_state and self.member.step:
             loop.late_refusal.write_checkpoint()
         with suppress(PeerLost):
-            loop.workers.group.barrier()  # the first one that ends takes the others along
+            loop.workers.group.barrier()  # wait for the checkpoint, as the first worker to exit ends the others
         raise error_after_saving(self.member, why, caveat=caveat)
 
     def carried_groups(self) -> list[Group]:

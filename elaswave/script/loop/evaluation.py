@@ -153,6 +153,7 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
     loop.status.num_evaluations += 1
 
     def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
+        # A position is (epoch, batch number), and an evaluation has only epoch 0.
         return ((0, number) for number in loop.assignment.missing() if number > position[1])
 
     batches = Batches(

@@ -40,7 +40,7 @@ class Files:
         self._first_missed_path: Path | None = None
         self._first_path = ""  # where the job's first value was saved, by the main worker
         self._due_checkpoints: list[Path] = []
-        self._substitute_folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
+        self._substitute_folders: dict[Path, Path] = {}  # maps this worker's folders to those that the job writes to
         self._results_of_main: dict[str, Any] = {}  # of `on_main`, by name of the function
         self._knows_folders = False  # this worker has taken part when a file was written
 
@@ -213,7 +213,7 @@ class Files:
         """Return where this worker's script would have put the job's last saved value; None if that isn't known."""
         if self._missed_path is None or self._missed_saves == self._num_saves:
             return self._missed_path
-        # Its last call isn't the job's last one. A replay never skips the first one, which tells the two folders.
+        # The replay has skipped some saves, but never the first, whose two paths show how the folders correspond.
         own_first = self._first_missed_path
         if not self._loop.replay.num_skipped or own_first is None or own_first == Path(self._first_path):
             return None
@@ -281,7 +281,7 @@ class Files:
             offers = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows_folders])
             of_main = offers[workers.ids.index(loop.status.main_id)]
             known_paths = (offered for offered, knows_folders in (of_main, *offers) if knows_folders)
-            used = next(known_paths, of_main[0])
+            used = next(known_paths, of_main[0])  # at the first save, the main worker's path
             self._knows_folders = True
             target = path if used == str(path) else self._note_substitute_folder(path, Path(used))
             with loop.engine.whole_state() if is_checkpoint else nullcontext():

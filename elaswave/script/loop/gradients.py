@@ -50,7 +50,7 @@ class Gradients:
         self._second_digests: Digests | None = None
         self._batch_digests: Digests | None = None
         self._num_parts = 0
-        self._flows: list[DataFlow] = []  # of the two computations, once there is noise
+        self._flows: list[DataFlow] = []  # the operations of the check's two computations; recorded only if `is_noisy`
 
     @property
     def numerics(self) -> Numerics:
@@ -297,5 +297,5 @@ def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
 
 def _gradients_of(parameters: Sequence[nn.Parameter]) -> Iterator[tuple[int, torch.Tensor]]:
     for index, parameter in enumerate(parameters):
-        if parameter.grad is not None and not is_sharded(parameter):  # see the sums
+        if parameter.grad is not None and not is_sharded(parameter):  # for shards, see `add_to_batch_digest`
             yield index, flat(parameter.grad)

@@ -49,8 +49,8 @@ class Kernels:
         self._loaded_attention = ""
         self._num_steps = 0
         self._counter: CallCounter | None = None
-        self._counted_since = 0.0, 0  # time and view
-        self._exempted = ""  # the first such operation of this worker
+        self._counted_since = 0.0, 0  # the time and the membership epoch at which counting began
+        self._exempted = ""  # the first operation without a deterministic kernel that this worker has run
         self._has_told_of_exempted = False
         exemptions.on_use = self._note_exempted
 
@@ -167,6 +167,6 @@ class Kernels:
     def learn(self, reports: Sequence[str | None]) -> None:
         """Take all workers' `report`, and warn once of an operation without a deterministic kernel on any of them."""
         name = next(filter(None, reports), "")
-        if name and None not in reports and self._workers.is_first:
+        if name and None not in reports and self._workers.is_first:  # None: a worker knows that the user was warned
             worker_log.warning(EXEMPTED.format(name=name))
         self._has_told_of_exempted = bool(name) or None in reports

@@ -155,7 +155,7 @@ class Loop:
         self.kind = LoopKind()
         self.corrections = Corrections()
         self.has_zero = False
-        self.compared_data = ""  # a digest of the first loop's, which all workers must have
+        self.compared_data = ""  # a digest of the first loop's data, which must be the same on all workers
 
         self.present_step: Step | None = None
         self.may_run_ahead = not script_state.is_off
@@ -211,7 +211,7 @@ class Loop:
         while self._has_next_step():
             last_step = self.member.step
             self.boundaries.between_steps()
-            if self.member.step < last_step:  # it was pending, and is offered again
+            if self.member.step < last_step:  # a failure has taken the last step back, so it is offered again
                 self._has_next_step()
             epoch, numbers = self._next_batches()
             if not numbers:
@@ -272,7 +272,7 @@ class Loop:
         epoch, numbers = self.epochs.batches_of(self.member.step + 1)
         if not self.epochs.ends_with_data:
             return epoch, numbers
-        num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)
+        num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)  # one more, to see if the data ends
         if num_left <= self.epochs.batches_per_step:
             self.epochs = replace(self.epochs, final_step=self.member.step + (num_left > 0))
             self.reports.update_config(self.status.index, self.epochs)
@@ -394,9 +394,9 @@ class Loop:
     # -- the end -----------------------------------------------------------------------------------------------
 
     def take_back_pass(self) -> None:
-        """Undo the pass of a step whose first batch the script leaves its loop in.
+        """Undo the present pass, as the script has broken out of its loop during the step's first batch.
 
-        The step then counts as left at its top.
+        The step is then treated as if the script had left it before any batch.
         """
         assert self.present_step is not None
         self.present_step.passes = 0
@@ -406,7 +406,7 @@ class Loop:
             self.replay.resume()
 
     def close_left_step(self, *, resumes_script: bool = True, is_at_exit: bool = False) -> None:
-        """Commit what the script has done of a step within which it has left its loop, if any, and close that loop.
+        """Commit the step in which the script has broken out of its loop, if any, and close that loop.
 
         `is_at_exit`: no line behind the loop has run, so a resumed run can go on here.
         """
@@ -559,7 +559,7 @@ class Loop:
     def seed_generators(self, *position: int) -> None:
         """Seed the global generators, and those of the models and the data set, by a position in the training."""
         seed_all(self.cursor.seed, *position, script_generators=self.attribute_generators)
-        if position[-1] < 0:  # between batches, where scripts save the state of generators
+        if position[-1] < 0:  # a place before or after the batches, where scripts save the state of generators
             keep_initial_seed(self.cursor.script_seed)
 
     def _note_noise(self) -> None:

@@ -34,7 +34,7 @@ class Meetings:
         self._mesh = stay.mesh
         self._meanwhile = meanwhile
         self._is_large = tree.is_large(len(stay.worker_ids))
-        self._last_passed = b""
+        self._last_passed = b""  # the packed `NUMBER` of the last meeting that has ended
         self._neighbours = set[str]()  # also former ones, which may not know the newest view yet
 
     def barrier(self, patience_s: float = 0.0) -> None:
@@ -88,14 +88,15 @@ class Meetings:
         others = {*self.stay.worker_ids} - self.stay.gone() - {self._mesh.worker_id}
         self._tell(others, COME_TAG, number)
         notes = self._mesh.notes_with(COME_TAG)
-        return all(notes.get(worker_id, b"") >= number for worker_id in others)
+        return all(notes.get(worker_id, b"") >= number for worker_id in others)  # big-endian bytes sort as numbers
 
     def _ask_tree(self, number: bytes) -> bool:
         """Tell the parent once this worker's subtree has come to a meeting, and return whether all workers have."""
         if self._mesh.newest_note(PASSED_TAG) >= number or self._has_next_training_begun():
             return True
         branches = self._branches()
-        report = number + len(self.stay.gone()).to_bytes(4)  # one from another tree may be about fewer workers
+        # The tree changes when a worker is gone, so the count of those tells outdated reports from current ones.
+        report = number + len(self.stay.gone()).to_bytes(4)
         reports = self._mesh.notes_with(COME_TAG)
         if any(reports.get(child) != report for child in branches.children):
             return False

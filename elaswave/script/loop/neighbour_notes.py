@@ -26,7 +26,7 @@ class Neighbours(NamedTuple):
     senders: Sequence[int] = ()
 
     def notes_in(self, rows: Sequence[Row], large_notes: Mapping[int, bytes]) -> list[bytes]:
-        """Return the note of each sender, from its row or from the large notes."""
+        """Return each sender's encoded variables: from its row of the reports, or if too large, from `large_notes`."""
         return [_decoded(row) if isinstance(row := rows[peer], str) else large_notes[peer] for peer in self.senders]
 
     def exchange_large_notes(self, group: Group, own_note: bytes, rows: Sequence[Row]) -> dict[int, bytes]:
@@ -67,6 +67,7 @@ def joined(first: bytes, second: bytes) -> bytes:
 
 
 def parts_of(note: bytes) -> tuple[bytes, bytes]:
+    """Split a result of `joined` into its two notes. It begins with the length of the first."""
     stop = SIZE_BYTES + int.from_bytes(note[:SIZE_BYTES])
     return note[SIZE_BYTES:stop], note[stop:]
 

@@ -75,8 +75,8 @@ class Once:
         self.store = OnceStore(self._member.run_folder)
         self.is_used = False
         self._computation: Computation | None = None
-        self._new_samples: Samples = {}  # that the journal lacks
-        self._sampled_batch = 0  # the first one that they are of
+        self._new_samples: Samples = {}  # sample results that are not in the journal yet
+        self._sampled_batch = 0  # the number of the first batch that has added to `_new_samples`
         self._replayed_calls = Counter[str]()
 
     @contextmanager
@@ -94,7 +94,7 @@ class Once:
 
     @property
     def is_in_batch(self) -> bool:
-        """Whether a result would be kept now; within the work for another one, it is part of that."""
+        """Whether `step.once` would store a result now: the script is in a batch, and not in another call's `work`."""
         return self._computation is not None and not self._computation.is_in_work
 
     # -- results -----------------------------------------------------------------------------------------------
@@ -138,7 +138,9 @@ class Once:
             return work()
 
         def marked_work() -> tuple[Any, bool]:
-            self._member.liveness.note_loading(self._member.step)  # a server may be slow for all, as storage may
+            """Call `work`, and return its result and whether that is the batch itself."""
+            # The hang detection treats a slow server like slow storage.
+            self._member.liveness.note_loading(self._member.step)
             result = work()
             self._member.liveness.note_point(self._member.step, StepPart.FORWARD)
             return result, result is computation.batch
@@ -162,7 +164,8 @@ class Once:
         replay = self._replay
         if replay.lacks_sample(key) and len(samples.setdefault(key, [])) < SAMPLES_MAX:
             encoded = replay.encode(result, SAMPLE_BYTES_MAX)
-            if not isinstance(encoded, str) or len(encoded) <= 4 * SAMPLE_BYTES_MAX:  # lists have no shapes
+            # `encode` reduces large tensors to their shapes, but a long list stays large.
+            if not isinstance(encoded, str) or len(encoded) <= 4 * SAMPLE_BYTES_MAX:
                 samples[key].append(encoded)
 
     def report(self) -> int | None:
@@ -215,6 +218,7 @@ class Once:
             )
             raise ConfigError("step.once", f"step {self._member.step + 1}", why)
         self._replayed_calls[line] += 1
+        # The n-th call gets the n-th sample, or the last one if there are fewer.
         return self._replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
 
     def _likely_line(self, line: str) -> str:

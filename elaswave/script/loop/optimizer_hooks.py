@@ -19,7 +19,7 @@ class OptimizerHooks:
     """Hooks on all optimizers of the process, from a training's first loop to its end.
 
     Attributes:
-        has_stepped: an optimizer has done a step; who wants to know resets it.
+        has_stepped: an optimizer has done a step; a caller clears it before the code that it wants to check.
         last_stepped: number of the last step in which a kept optimizer has changed the weights.
         steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
     """
@@ -30,7 +30,7 @@ class OptimizerHooks:
         self.last_stepped = 0
         self.steps_by_closure = False
         self._handles = list[RemovableHandle]()
-        self._was_noting_numbers = list[bool]()  # when the optimizers began that are stepping
+        self._was_noting_numbers = list[bool]()  # a stack of `numbers.is_active`, as optimizer steps may nest
 
     @property
     def were_installed(self) -> bool:

@@ -83,7 +83,7 @@ def after_pass(reports: Sequence[Report]) -> Knowledge:
         _check_same_call(reports, index)
         guesses = {call.answer for call in calls} - {CERTAIN}
         if guesses and guesses != {_digest_of(results[index].values)}:
-            return Knowledge(results, index + 1)
+            return Knowledge(results, index + 1)  # this call's inputs were right, but later ones follow a wrong guess
     _check_same_call(reports, len(results))
     return Knowledge(results, len(results), is_final=all(report.finished for report in reports))
 
@@ -116,7 +116,7 @@ class Attempt:
     def run(self, compute: Callable[[], Any]) -> Report:
         """Call `compute`, and return its report, which is unfinished if a collective got no answer.
 
-        So it is after an error that a guess may have caused.
+        It is also unfinished after an error that a guessed result may have caused.
         """
         try:
             return Report(self.calls, True, compute())

@@ -20,12 +20,12 @@ class RankGradients:
         self._sums: dict[int, torch.Tensor] = {}  # by index of the parameter
         self.has_begun = False
         self.weight = 0.0
-        self._versions: dict[int, int] | None = None  # while the script has the gradients
+        self._versions: dict[int, int] | None = None  # the gradients' versions, between `show` and `take_back`
 
     def factor_for(self, weight: float) -> float:
         """Return the factor for the loss of a batch with this weight, which is relative to the rank's first weight."""
         self.weight = self.weight or weight
-        return weight and weight / self.weight
+        return weight and weight / self.weight  # a weight of 0 gives 0, also while `self.weight` is 0
 
     def set_aside(self) -> None:
         """Move the gradients out of `.grad`, until `put_back`."""

@@ -90,8 +90,8 @@ class Ranks:
         self.is_pass_void = False
         self._why_imitated = ""
         self.lost_changes = ""
-        self._stands_in = False  # for the main worker, whose replacement is late
-        self._has_left_task = False  # to that replacement
+        self._stands_in = False  # this worker does the main worker's tasks, as the replacement is late
+        self._has_left_task = False  # this worker has skipped such a task, counting on the replacement
 
     # -- who is there ------------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class Ranks:
     def _swapped(self, rank: int) -> int:
         """Convert a rank of the view to the script's rank, or back.
 
-        A survivor that has become the main worker stays it, and has changed places with rank 0.
+        The two are the same, except that a survivor that has become the main worker swaps its rank with rank 0.
         """
         main_rank = self.mode.main_rank or 0
         return 0 if rank == main_rank else rank or main_rank
@@ -302,11 +302,11 @@ class Ranks:
     # -- the safe point of a reduction -------------------------------------------------------------------------
 
     def capture_for_reduction(self) -> Capture | None:
-        """Capture this rank's variables behind its batches, if they travel with the reports of the pass."""
+        """Capture this rank's variables after its batches; None unless they are sent with the reports of the pass."""
         return self.snapshots.capture() if self.are_several or self.takeover.tracks_step else None
 
     def offer_in_reduction(self, capture: Capture) -> Row:
-        """Return the row that carries such a capture, once its reads are finished."""
+        """Return this rank's captured variables as an entry for the pass's reports, once they are on the host."""
         return self.snapshots.offer(Meeting.REDUCTION, capture) if self.size else self.takeover.offer(capture)
 
     def commit_reduction(self, step: int) -> None:

@@ -64,11 +64,11 @@ class Rechecks:
         self.is_hurried = False
         self._checks = NO_CHECKS
         self._by_sums = _CheckBySums.UNUSED
-        self._step = 0  # of the last pass
+        self._step = 0  # the step of the latest pass
         self._num_batches = 1
         self._results: dict[int, list[Digests]] = {}  # by batch
         self._log = OperationLog()
-        self._disputed_results: Sequence[int] = ()  # of this worker, in the check that has led to the inquiry
+        self._disputed_results: Sequence[int] = ()  # this worker's digests of the batch that workers disagree on
         self._disputing_ids: tuple[str, ...] = ()  # the workers then: digests of sharded gradients depend on them
 
     # -- what is checked ---------------------------------------------------------------------------------------
@@ -100,7 +100,7 @@ class Rechecks:
     def _checks_of(self, step: int, num_batches: int) -> Checks:
         """Return which batches of a step are computed again to detect wrong results.
 
-        They are those that the referee has drawn, as far as this loop can repeat batches.
+        They are those that the referee has chosen at random, as far as this loop can repeat batches.
         """
         checks = self.referee.checks_of(self._loop.cursor.seed, step, num_batches, self._num_teams)
         ranks = self._loop.ranks
@@ -152,6 +152,7 @@ class Rechecks:
         )
 
     def _chance_of_check(self) -> float:
+        """Return the probability that a step of the present size is picked for a random recheck."""
         return chance_of_check(self.referee.share, self._num_batches, self._num_teams)
 
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
@@ -196,6 +197,7 @@ class Rechecks:
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
             self._log = OperationLog(self.place_in_script)
+            # Twice to see whether this worker repeats its own bits, and once more with its operations logged.
             self.pending = [Recheck(disputed), Recheck(disputed), Recheck(disputed, self._log)]
         elif None in self._checks.batches and not self._loop.engine.computes_alone:
             checks = {turn: number for turn, number in enumerate(self._checks.batches) if number is not None}
@@ -215,6 +217,7 @@ class Rechecks:
         self._by_sums = _CheckBySums.UNCONFIRMED
 
     def confirm_sums(self) -> None:
+        """Record that the gradient sums have confirmed a new worker's results; see `rely_on_sums`."""
         self._by_sums = _CheckBySums.CONFIRMED
 
     def place_in_script(self) -> str:
@@ -229,7 +232,7 @@ class Rechecks:
             self.referee.docket = replace(self.referee.docket, is_stopped=True)
 
     def skip_drawn_checks(self, step: int) -> None:
-        """Drop the checks that a pass has only by chance.
+        """Cancel this pass's rechecks if they were only picked at random.
 
         All workers compute the pass anew after a failure, and a check would delay it further.
         """
@@ -272,7 +275,7 @@ class Rechecks:
     def review_weights(self, states: Sequence[Mapping[str, Any]]) -> Ruling | None:
         """Compare the workers' weights after the last step, and return a ruling if they are wrong.
 
-        `states` are the reports of `StateComparison`.
+        A ruling says what the job does about a wrong result. `states` are the reports of `StateComparison`.
         """
         loop = self._loop
         digests = {state["weights"] for state in states} - {""}
@@ -283,7 +286,7 @@ class Rechecks:
         worker_id, parameter = wrong
         verdict = Verdict(Cause.PROCESSOR, (worker_id,))
         finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
-        return self._rule_on(finding, chance=1.0)
+        return self._rule_on(finding, chance=1.0)  # this comparison is no random sample
 
     def doubts_processor(self, failed_checks: Sequence[int | None]) -> bool:
         """Return whether a failed determinism check points to a faulty processor, rather than to the script.
@@ -305,6 +308,7 @@ class Rechecks:
         workers = self._loop.workers
         self._disputed_results = () if failed_checks[workers.group.rank] is None else (UNREPEATED,)
         self._disputing_ids = workers.ids
+        # Exactly one entry is not None, and `max` picks it.
         return self.referee.set_inquiry(workers, max(number or 0 for number in failed_checks))
 
     def review_batches(self, reports: Sequence[Mapping[str, Any]], *, had_results: bool) -> Ruling | None:
@@ -366,12 +370,12 @@ class Rechecks:
         return None if finding is None else self._rule_on(finding, self.referee.share)
 
     def _rule_on(self, finding: Finding, chance: float) -> Ruling:
-        """Return the referee's ruling on a finding.
+        """Return what the job is to do (the ruling) about a detected wrong result (the finding).
 
         `chance` is the probability that a step has the check that has led to the finding.
         """
         loop = self._loop
-        steps_repeat = loop.member.is_exact and not loop.once.is_used  # its results of past steps are gone
+        steps_repeat = loop.member.is_exact and not loop.once.is_used  # past results of `step.once` are deleted
         return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
@@ -426,10 +430,12 @@ def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> li
 
 
 def _joint_digests(team: Sequence[Mapping[str, Sequence[int]]], number: str) -> list[int]:
+    """Return one digest for each computation of a batch, combined over the workers of a model-parallel group."""
     return [*map(combine, zip(*(of_partner[number] for of_partner in team), strict=True))]
 
 
 def _place_in_script(frames: Iterable[FrameType]) -> str:
+    """Return `file:line` of the first of these frames that runs the user's code; empty if none does."""
     for frame in frames:
         if is_of_script(frame.f_globals.get("__name__", "")):
             return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"

@@ -107,15 +107,15 @@ class LateRefusal:
             self._save_share(folder, is_first=_create(self._saved_file(folder)))
 
     def _ends_job(self, error: Exception) -> bool:
-        """Report the error, wait for the job's verdict, and return whether the job ends with it.
+        """Report the script's error, wait briefly for the job's decision, and return whether the job ends with it.
 
-        Of workers that fail together, the last one hears the verdict.
+        Of workers that fail together, the last one learns that decision.
         """
         client = self._loop.member.client
         client.report_error(report_of(error).error)
         try:
             if self._has_other_holders:
-                client.wait_view(sys.maxsize, Deadline(VERDICT_S))
+                client.wait_view(sys.maxsize, Deadline(VERDICT_S))  # no such view comes; it raises if the job ends
         except LaunchError:
             return True
         except DeadlineExceeded:
@@ -186,7 +186,7 @@ class LateRefusal:
         """Write the last checkpoint of this job, also if it writes no others. No older one is removed for it."""
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
-        checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # it must not cost an ordinary one
+        checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # no pruning of older ones
         self._loop.saver.save()
 
     def _save_checkpoint(self, caveat: str) -> None:

@@ -67,7 +67,7 @@ class Regrouping:
         return fields
 
     def _find_active(self, reports: Mapping[str, Any]) -> None:
-        """Find out which members have the state; if none has, let some begin."""
+        """Make the members with the state the active workers. If none has it, choose some to start the training."""
         workers = self._workers
         member = self._member
         loop = self._loop
@@ -92,7 +92,8 @@ class Regrouping:
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
         """Move this worker to the newest agreement that any member has passed, and redistribute the open batches.
 
-        Batches that a member has computed before an agreement that others have passed are in the sums already.
+        An agreement is a numbered barrier, such as ends a pass. If a member has missed the newest one, its batches
+        belong to a finished pass, and don't count for the present one.
         """
         workers = self._workers
         newest = max(report["agreements"] for report in reports.values())

@@ -29,9 +29,9 @@ class Repetitions:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self._checking_ids: Sequence[str] = ()  # the workers that have agreed on a determinism check
-        self.last_paths_of_hooks = set[str]()  # that only hooks have changed, in the last step that recorded them
+        self.last_paths_of_hooks = set[str]()  # variables that only hooks changed, in the last recorded step
         self.owes_determinism_check = False  # it was deferred, so even a lone survivor makes it
-        self._have_iterators_moved: Callable[[], bool] = bool
+        self._have_iterators_moved: Callable[[], bool] = bool  # `bool()` is False: no iterator is watched
 
     @property
     def are_avoided(self) -> bool:
@@ -60,6 +60,7 @@ class Repetitions:
         self.owes_determinism_check = (
             self.owes_determinism_check or is_deferred
         ) and not loop.gradients.is_determinism_checked
+        # The check is due in steps 1, 2, 4, 8 and so on. In others, `bool` serves as a function that returns False.
         self._have_iterators_moved = loop.script.watch_iterators() if is_deferred and step.bit_count() == 1 else bool
         if this_worker.is_unedited and loop.ranks.takeover.is_on and loop.must_check_determinism:
             self._tell_of_check()

@@ -31,9 +31,9 @@ class Reports:
         self._member = member
         self._workers = workers
         self._loop_index = 0
-        self._voted_epoch = 0
+        self._voted_epoch = 0  # the membership epoch of the last `record_ballot`
         self._batches_per_step = 0  # as the config first had it
-        self._first_last_step = -1  # the same for the last step
+        self._first_last_step = -1  # the last step, as first planned; -1 until then
         self._own_batches: list[int] = []
         self.loaded_step = -1  # of a checkpoint that the script has loaded itself
         self.snapshot_fields: SnapshotFields = {}  # of the next commit
@@ -61,7 +61,7 @@ class Reports:
         """Record which batches this worker has put into the sums, before they count."""
         self._own_batches = own_batches
         self._voted_epoch = self._member.entered_epoch
-        gradient_spans = [(number, 0, 1) for number in own_batches]
+        gradient_spans = [(number, 0, 1) for number in own_batches]  # layers 0 to 1: the model counts as one layer
         fields = self._size_fields(step)
         self._member.recorder.emit(
             Ballot, step=step.number, epoch=self._voted_epoch, losses=own_batches, gradients=gradient_spans, **fields

@@ -103,6 +103,7 @@ class RoundHooks:
         return round_number * self._size + self._loop.assignment.turn % self._size
 
     def _up_to(self, wanted: int) -> Iterator[Any]:
+        """Yield `END_OF_ROUND`, at which the framework runs its hooks, until the round `wanted` has begun."""
         loop = self._loop
         timeline = self._timeline
         timeline.show(timeline.round)  # a pass may have been undone

@@ -67,10 +67,10 @@ class ShardedRanks:
         self.is_script_ahead = False
         self._size = 0
         self._point: Point | None = None
-        self._place: Place | None = None  # of that point
-        self._arriving: Place | None = None  # of the next one, which holds if its step counts
+        self._place: Place | None = None  # where the job was at `_point`
+        self._arriving: Place | None = None  # where the next safe point lies, provided that its step counts
         self._behind_step: tuple[Step, Capture] | None = None
-        self._awaited_after = -1  # a step
+        self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
 
     def begin_loop(self, size: int) -> None:
         self._size = size
@@ -79,7 +79,7 @@ class ShardedRanks:
 
     @property
     def are_awaited(self) -> bool:
-        """Whether ranks are missing, and no step has gone without them."""
+        """Whether ranks are missing, and the job has not yet trained a step without them."""
         return self._awaited_after == self._loop.member.step
 
     @property
@@ -106,7 +106,7 @@ class ShardedRanks:
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
     def capture_behind(self, step: "Step") -> None:
-        """Capture the variables behind a step's code, if the job has all ranks and the script is still in its loop."""
+        """Capture the variables after a step's code, if the job has all ranks and the script is still in its loop."""
         is_safe_point = self.are_complete and not self._loop.status.is_behind_loop
         self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
 
@@ -160,7 +160,7 @@ class ShardedRanks:
     def report(self) -> list[Any] | None:
         """Return this worker's input to `review` between two steps; None in any other kind of loop.
 
-        It has the variables only at the start of a loop, or with other workers, when they have to be left again.
+        It includes the variables only if the neighbours need a new copy: at a loop's start, or after members changed.
         """
         if not self.size:
             return None

@@ -35,6 +35,7 @@ class SparseGradients:
                 parameter.grad = gradient.to_dense()
 
     def _rows_of(self, index: int, dimensions: int) -> torch.Tensor:
+        """Return the mask of a parameter's rows that had gradients; it spans the first `dimensions` of its shape."""
         if index not in self._rows:
             self._rows[index] = torch.zeros(self._parameters[index].shape[:dimensions], dtype=torch.int64)
         return self._rows[index]

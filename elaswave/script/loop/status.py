@@ -27,7 +27,7 @@ class Cursor:
 
     @property
     def first_epochs(self) -> tuple[int, int, int]:
-        """The arguments of `corrections.marks`."""
+        """The first epoch under each data rule that earlier releases lacked, as arguments of `corrections.marks`."""
         return self.first_corrected_epoch, self.first_set_epoch, self.first_epoch_by_shards
 
 
@@ -78,7 +78,7 @@ class LoopStatus:
         self.has_skipped_epochs = False
         self.main_id = ""
         self.is_initial_worker = False
-        self.was_initial_worker = False  # was that when it joined its first loop
+        self.was_initial_worker = False  # like `is_initial_worker`, but it stays set once the loop has begun
         self.weight_digests = Digests()
         self.num_evaluations = 0  # since the present step began
         self.is_left = False
@@ -129,7 +129,7 @@ class LoopStatus:
 
     @property
     def is_main(self) -> bool:
-        """Whether this worker does the job's own single tasks; `main_tasks` has the answer for the script."""
+        """Whether this is the main worker for elaswave's own tasks. `main_tasks` decides what the script is told."""
         if self._replay.has_replayed or self.step_is_abandoned:
             return False
         if not self.main_id:  # the training has not begun

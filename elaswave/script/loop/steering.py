@@ -66,7 +66,7 @@ class Steering:
         self.monitors_metric_object = False
         self._sites = dict[object, Site]()  # by call stack
         self._last_complete_step = 0
-        self._behind_training: Site | None = None
+        self._behind_training: Site | None = None  # a collective that lacked a rank when the training seemed over
 
     def site_of(self, call: str, frame: FrameType | None, *, num_outputs: int, is_of_metric: bool) -> Site:
         """Return the record of the place at which a frame calls a collective, made at the first call from there.
@@ -120,7 +120,7 @@ class Steering:
 
     def learn(self, findings: Collection[str]) -> None:
         """Agree on one of the workers' findings as the reason why the training needs all ranks."""
-        self.why_unshrinkable = max(findings)
+        self.why_unshrinkable = max(findings)  # the same choice on all workers, and empty only if all are
         self.finding = self.why_unshrinkable
 
     def begin_step(self) -> None:

@@ -141,7 +141,7 @@ class Step(SharedBatches):
         size = loop.ranks.size
         if not (size and loop.status.is_computing and loop.assignment.counts) or loop.replay.is_on:
             return 1.0
-        if loop.assignment.current % size + size >= len(self.batches):
+        if loop.assignment.current % size + size >= len(self.batches):  # the rank has only one batch in this step
             return 1.0
         self._pass.rank_gradients.put_back(
             but_for=self._pass.sparse.indices
@@ -204,7 +204,7 @@ class Step(SharedBatches):
         if not self.passes:
             loop.unused_gradients.check(loop.epochs.batches_per_step)
             loop.kept.discard_gradients()
-        if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
+        if self.number.bit_count() == 1:  # steps 1, 2, 4, 8...: state carried between batches may show only later
             loop.gradients.is_determinism_checked = False
         sums = loop.gradients.open()
         self.passes += 1
@@ -403,7 +403,7 @@ class Step(SharedBatches):
         member.keep_pace()
         member.liveness.note_loading(self.number - 1)
         batch = self._read(number)
-        is_kept = loop.batches.stream is not None  # and the script may change it in place
+        is_kept = loop.batches.stream is not None  # a stream caches its batches, which the script may modify
         return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
 
     def _read(self, number: int) -> Any:
@@ -443,7 +443,7 @@ class Step(SharedBatches):
         `watcher` is a context that sees the batch's operations, if any.
         """
         loop = self._loop
-        drawn_as = min(number, len(self.batches) - 1)  # a filler draws what the last batch does
+        drawn_as = min(number, len(self.batches) - 1)  # a filler gets the random numbers of the last batch
         loop.seed_generators(self.number, self.passes, drawn_as)
         loop.member.liveness.note_batch_shape(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
         self._pass.has_handed_out = True

@@ -89,7 +89,7 @@ class StepCopies:
         for index, parameter in enumerate(self._loop.kept.parameters()):
             if (gradient := parameter.grad) is None:
                 continue
-            bytes_left -= 2 * parameter.nbytes
+            bytes_left -= 2 * parameter.nbytes  # the weight and its gradient
             if bytes_left < 0 or gradient.is_sparse:
                 return
             indices.append(index)

@@ -73,7 +73,7 @@ class Takeover:
         self._of_all_ranks = set[str]()  # paths that all change, each in its own way or once for each batch
         self._of_some_ranks = set[str]()  # paths that only some change in their batches
         self._is_new = True  # this worker has not been given the variables of its rank
-        self._stored: tuple[int, Any] = -1, None
+        self._stored: tuple[int, Any] = -1, None  # the step of the last `collect`, and what it has gathered
 
     @property
     def is_on(self) -> bool:
@@ -93,6 +93,7 @@ class Takeover:
 
     @property
     def _has_other_members(self) -> bool:
+        """Whether the active workers have changed since the last safe point."""
         return self._point.ranks.keys() != {*self._loop.workers.ids}
 
     @property
@@ -145,6 +146,7 @@ class Takeover:
             self._since = SincePoint()
 
     def _follow_resets(self) -> None:
+        """Apply the script's resets since the safe point, such as zeroed sums, to the variables of missing ranks."""
         for missing in self._missing.values():
             for resets in self._since.resets:
                 missing.follow(resets)
@@ -222,6 +224,7 @@ class Takeover:
         return paths.difference(within(paths, self._of_all_ranks))
 
     def _own_paths_of(self, missing: MissingRank) -> list[str]:
+        """Return the paths of a missing rank's variables whose values are specific to that rank."""
         return within(missing.values.paths, self._of_all_ranks | self._of_single_ranks)
 
     def _inherit(self, missing: MissingRank | None) -> None:
@@ -283,7 +286,7 @@ class Takeover:
 def sources_of(known: Sequence[Sequence[Sequence[int]]]) -> dict[int, int]:
     """Return for each missing rank the first member with the newest copy, given their pairs of rank and step."""
     copies = sorted((step, -peer, rank) for peer, pairs in enumerate(known) for rank, step in pairs)
-    return {rank: -negative_peer for _, negative_peer, rank in copies}
+    return {rank: -negative_peer for _, negative_peer, rank in copies}  # the last entry of a rank wins
 
 
 def _packed(rank: int, missing: MissingRank) -> list[Any]:

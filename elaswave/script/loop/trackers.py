@@ -56,7 +56,7 @@ class Trackers:
         successor.note_tracker_runs(self._training_index, variables)
 
     def resume(self, run_ids: Mapping[str, str], *, logs: bool) -> None:
-        """Continue with the runs of a state; `logs`: on this worker."""
+        """Adopt the trackers' run ids from a saved state, and continue those runs if this is the worker that `logs`."""
         self.run_ids = dict(run_ids)
         self._tell_successor()
         if logs:
@@ -66,6 +66,6 @@ class Trackers:
         """Let this worker's trackers continue the known runs, as it logs from now on."""
         by_launcher = _run_name()
         for name in self.run_ids.keys() - self.find_run_ids().keys():
-            if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:
+            if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:  # an id that the user has set stays
                 os.environ[VARIABLES[name]] = self.run_ids[name]
                 os.environ.setdefault("WANDB_RESUME", "allow")

@@ -20,7 +20,7 @@ class VariableSamples:
         self._digests = dict[str, dict[str, int]]()  # since the last safe point: by visit, and then by path
 
     def visit(self, place: str) -> bool:
-        """Count a visit of a place, and return whether a sample is due."""
+        """Count a visit of a place, and return whether a sample is due: at the 1st, 2nd, 4th, 8th and so on."""
         self._visits[place] += 1
         return self._visits[place].bit_count() == 1
 

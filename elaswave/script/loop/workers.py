@@ -1,6 +1,6 @@
 """How the members that have the state of a loop continue together when one of them is lost.
 
-Their agreements are numbered. A member that has passed an agreement tells this to members that were interrupted before
+An agreement is a numbered barrier. A member that has passed one tells this to members that were interrupted before
 its end, so nothing that was agreed is ever rolled back.
 """
 
@@ -56,11 +56,12 @@ class ActiveWorkers:
         self._abandon_step = abandon_step
         self.ids = known.ids
         self.has_state = self.own_id in known.ids
-        self.agreements = known.agreements
+        self.agreements = known.agreements  # how many barriers this worker has completed; see `agree`
         self.agreements_at_joining = known.agreements_at_joining
         self.all_begin = False
         self.bytes_received = 0
-        self._training_and_loop = known.training_and_loop  # that they are in; both from 0
+        # The indices of the training and of the loop that the active workers are in.
+        self._training_and_loop = known.training_and_loop
 
     def as_known_workers(self) -> KnownWorkers:
         return KnownWorkers(
@@ -100,7 +101,7 @@ class ActiveWorkers:
 
     @property
     def is_first(self) -> bool:
-        """Whether this is the member that does single tasks for all."""
+        """Whether this is the first active worker, which does what only one must do, such as sending the state."""
         return self.has_state and self.ids[0] == self.own_id
 
     def domains_of(self, worker_ids: Sequence[str]) -> tuple[str, ...]:
@@ -123,7 +124,7 @@ class ActiveWorkers:
             self.count_agreement()
         except PeerLost:
             self.recover()
-        return self.agreements > agreements_before
+        return self.agreements > agreements_before  # a recovery raises the count if any member passed the barrier
 
     def count_agreement(self) -> None:
         """Count an agreement, after this worker has completed a collective that all have entered."""
@@ -188,7 +189,7 @@ class ActiveWorkers:
         `within_step`: every member can go on with the batches of its step, so it isn't abandoned.
         """
         if cause == LOST and not within_step and self._abandon_step():
-            raise PeerLost(self._member.newest_epoch())  # up to where the script calls
+            raise PeerLost(self._member.newest_epoch())  # unwinds to the script's call into the job
         recover(self._member, cause, target)
 
 

@@ -10,9 +10,9 @@ from typing import Self
 SHARE = 0.01  # of a worker's time, for all inspections
 REGULAR_SHARE = 0.004  # for those that come by the clock
 ADVANCE_S = 1.0  # may be spent before it is earned, so that a short training is inspected, too
-ADVANCED_MIN = 3  # the same in inspections, if these take long
+ADVANCED_MIN = 3  # so many inspections are allowed in advance, even if they take longer than `ADVANCE_S`
 EARLY_FACTOR = 4  # early inspections follow step 1, 4, 16, ... of a training
-REMEMBERED = 3
+REMEMBERED = 3  # how many of the latest inspections' durations are kept
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +37,7 @@ class Budget:
         """
         if not self.costs_s:
             return True
-        cost_s = min(self.costs_s)  # the first one fills caches
+        cost_s = min(self.costs_s)  # the minimum, as the first inspection is slowed by cold caches
         if self.spent_s >= max(ADVANCE_S, ADVANCED_MIN * cost_s) + SHARE * (now_s - self.began_s):
             return False
         return is_useful or REGULAR_SHARE * (now_s - self.last_s) >= cost_s

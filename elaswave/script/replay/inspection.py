@@ -93,8 +93,8 @@ class Inspector:
         self._framework_structure: Callable[[], Structure] = dict
         self._wrappers: dict[stack.Place, list[type]] = {}
         self._last: Inspection | None = None
-        self._only_here = Findings([], set())  # of the last inspection, what other workers have not found
-        self._counts_alike = False  # all workers had the same positions then
+        self._only_here = Findings([], set())  # changes of the last inspection that not all workers have found
+        self._counts_alike = False  # at the last inspection, the loop counters were the same on all workers
         self._num_inspected_steps = 0
         self._times_found = Counter[str]()
         self._num_entries = 0

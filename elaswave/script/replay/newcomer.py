@@ -72,7 +72,7 @@ class Newcomer:
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
             self._stand_by(member.client)
         step = member.step
-        self._loop.move_to(0)  # reports and faults know a worker without the state by this
+        self._loop.move_to(0)  # reports and injected faults recognize a worker without the state by step 0
         if member.view is None:
             self._loop.boundaries.begin_training()
         else:
@@ -97,7 +97,7 @@ class Newcomer:
             self._loop.member.restart.follow_others()
         step = member.step
         self._loop.move_to(0)
-        self._loop.admission.follow_views()
+        self._loop.admission.follow_views()  # at step 0, as a worker without the state must report
         self._loop.move_to(step)
 
     def _print_progress(self, now_s: float) -> None:

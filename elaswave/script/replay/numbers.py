@@ -110,7 +110,7 @@ def _decoded(noted: Any, compute: Callable[[], Any]) -> Any:
         return json.loads(noted) if isinstance(noted, str) else noted
     dtype, shape, data = noted
     array = np.frombuffer(base64.b64decode(data), dtype).reshape(shape)
-    present = compute()  # which shares the memory of its tensor
+    present = compute()  # preferred, as it shares memory with its tensor, and the script may write to it
     return present if present.shape == array.shape and present.tobytes() == array.tobytes() else array.copy()
 
 

@@ -109,10 +109,12 @@ class RankCatchUp:
 
     @property
     def is_announced(self) -> bool:
+        """Whether the survivors have told this replacement that they wait for it, and it has not joined yet."""
         return self._progress in (Progress.ANNOUNCED, Progress.FOR_REAL)
 
     @property
     def is_for_real(self) -> bool:
+        """Whether this replacement runs the script with true values and real effects, but has not joined yet."""
         return self._progress is Progress.FOR_REAL
 
     @property

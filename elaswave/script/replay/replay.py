@@ -122,20 +122,20 @@ class Replay:
         self.has_inherited = False
         self.num_skipped = 0
         self._chosen_mode: Mode | None = None
-        self._must_read_line = False  # also if a skip covers it
+        self._must_read_line = False  # replay the next line even if a skip covers it
         self._new_events: list[ReplayEvent] = []  # of the line that is being made
         self._events: deque[ReplayEvent] = deque()  # of the line that is being replayed
         self._line_length = 0  # events of that line
-        self._unfinished_line: list[ReplayEvent] | None = None  # that follows the journal; see `borrow`
+        self._unfinished_line: list[ReplayEvent] | None = None  # another worker's incomplete last line; see `borrow`
         self._borrowed_line: list[ReplayEvent] = []
         self._num_borrowed = 0  # events of the next line that were replayed before it was complete
         self._is_in_step = False
         self._is_ending = False
         self._is_unrecorded = False
-        self._lenient_until = 0  # lines up to this one were made by a script that may have been another
+        self._lenient_until = 0  # earlier lines may be of an edited script, so mismatches there are tolerated
         self._training_index = 0
-        self._first_line = 0
-        self._stored_until = 0
+        self._first_line = 0  # where the present training begins in the journal
+        self._stored_until = 0  # where the part of the journal ends that goes into checkpoints
 
     def begin_training(self, workers: ActiveWorkers, newcomer: Follower, *, is_later: bool) -> None:
         """Attach the replay to a training. If that `is_later` than the script's first, record or replay its start."""
@@ -313,7 +313,7 @@ class Replay:
                 self._events.extend(self._read_events())
             elif self._unfinished_line is not None:
                 self._events.extend(self._unfinished_line[self._num_borrowed :])
-                self._num_borrowed = len(self._unfinished_line) - 1
+                self._num_borrowed = len(self._unfinished_line) - 1  # without the final `PENDING`
                 self._unfinished_line = None
             elif workers.has_state:
                 return None
@@ -341,7 +341,7 @@ class Replay:
     def enter_skip(self, num_steps: int) -> None:
         """Split the skip that is the next event: replay the first of its last `num_steps` steps, and skip the rest."""
         self._events.clear()
-        self.journal.position -= num_steps
+        self.journal.position -= num_steps  # each step is one line
         self._must_read_line = True
 
     def _note_samples(self, line: list[ReplayEvent]) -> None:
@@ -438,7 +438,7 @@ class Replay:
         line = [*map(ReplayEvent._make, json.loads(events))]
         self._note_samples(line)
         self._unfinished_line = _without_samples(line)
-        self._borrowed_line = line[:-1]
+        self._borrowed_line = line[:-1]  # without the final `PENDING`
 
     def continue_unfinished(self) -> None:
         """Continue the journal line that the others had begun, once this process has joined them in its midst.
@@ -471,7 +471,7 @@ class Replay:
         They have then begun the next training, or wait for a main worker.
         """
         while (event := self.peek(takes_pending=True)) is not None and event.kind == ReplayKind.PENDING:
-            if event.values:
+            if event.values:  # the `has_ended` of `unfinished_events`
                 return
             self._events.popleft()
         self.expect(ReplayKind.TRAINING)
@@ -503,7 +503,7 @@ class Replay:
         excerpt = journal.excerpt_of_lines(lines) if index is None else {**index, "lines": lines}
         if len(self.journal) == self._first_line:  # otherwise it has them from a worker that has failed since
             self.journal.append([ReplayEvent(ReplayKind.RESUMED, {}, excerpt["count"])])
-            self.journal.extend(self._first_line + 1, excerpt)
+            self.journal.extend(self._first_line + 1, excerpt)  # after the `RESUMED` line
         self.has_inherited = True
         self._stored_until = len(self.journal)
 

@@ -33,7 +33,7 @@ class Shortcuts:
 
     def prepare(self) -> None:
         """Do the slow part of the first `begin` in advance."""
-        _Sleep.skip(_Sleep.is_skipped)
+        _Sleep.skip(_Sleep.is_skipped)  # installs the replacement of `time.sleep`, and leaves its switch as it is
 
     def begin(self) -> None:
         """Make `time.sleep` return at once and compiled code run eagerly, until `end`."""

@@ -51,7 +51,7 @@ class ReplayedSteps:
         self._stepped_optimizers: set[int] = set()  # ids of the optimizers that have their state
         self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_entered = False  # the journal has the beginning of the present loop
-        self._num_steps = 0  # that were replayed, and are in no event yet
+        self._num_steps = 0  # replayed steps that `report` has not recorded yet
 
     def offer_steps(self, last_done: int | None) -> Generator["Step", None, bool]:
         """Offer the steps that the journal has of a loop; returns whether the loop goes on, now with the state.
@@ -76,7 +76,7 @@ class ReplayedSteps:
                 if event.kind == ReplayKind.END:
                     loop.ranks.follow_journal(replay.take(ReplayKind.END))
                 return False
-            if last_done is not None and event.values[0] <= last_done:
+            if last_done is not None and event.values[0] <= last_done:  # the first value is the step's number
                 loop.move_to(event.values[0])
                 replay.skip_line()
             else:
@@ -233,7 +233,7 @@ class ReplayedSteps:
         loop.ranks.catch_up.pass_meeting(Meeting.REDUCTION)
         results = replay.take(ReplayKind.PASS)
         step._take_journal_results(results)
-        if results is not None and results[5:] == [False]:  # ranks were given up in this pass
+        if results is not None and results[5:] == [False]:  # `ranks.are_real` after the pass; older journals lack it
             loop.ranks.follow_journal(None)
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
@@ -246,8 +246,9 @@ class ReplayedSteps:
         return arrival.EVERY_OPERATION in os.environ or modes.are_skips_doubtful()
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
-        """Return whether the script's loop over batches must run in this replayed pass, as it may count."""
+        """Return whether the script's loop over batches must run in this replayed pass, as it may update counters."""
         event = self._loop.replay.peek()
+        # The workers have recorded two flags: whether the loop has counted in this pass, and whether it may count.
         findings = event.values[3:5] if event is not None and event.kind == ReplayKind.PASS else []
         has_counted = findings[:1] != [False]
         may_count = findings[1:] != [False] and self.may_count(caller)  # older journals lack the workers' probe

@@ -57,7 +57,7 @@ class Verification:
         self._fallback = fallback
         self.reference: Reference | None = None
         self._checkpoint_step: int | None = None  # of the last checkpoint, until its reference is written
-        self._digest = ""  # of the step after it
+        self._digest = ""  # of the weights after the step that follows that checkpoint
 
     def _setup(self) -> dict[str, str]:
         """Return digests of all that is known to decide the bits of a step, by name."""
@@ -88,7 +88,7 @@ class Verification:
             return
         folder = checkpoints.path_of(step)
         if folders.is_remote(folder) and (self._member.step - step).bit_count() > 1:
-            return  # after 1, 2, 4... steps: if the store is unreachable, every request takes seconds
+            return  # try only after 1, 2, 4... steps: if the store is unreachable, every request takes seconds
         with suppress(OSError):  # a full disk must not end the training
             if folders.run_of(folder) == checkpoints.run:
                 self._checkpoint_step = None

@@ -57,7 +57,10 @@ class Callee(NamedTuple):
 
 
 def object_of(node: ast.expr, variables: Mapping[str, Any]) -> Any:
-    """Return what a constant, a name or a chain of attributes is now. No property runs, and None passes on."""
+    """Return the present value of a constant, a name or a chain of attributes, or else `UNKNOWN`.
+
+    No property is evaluated, and any attribute of None counts as None.
+    """
     match node:
         case ast.Constant(value):
             return value

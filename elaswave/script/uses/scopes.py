@@ -34,6 +34,7 @@ class Scope:
 
     def running_call(self, frame: FrameType) -> ast.Call | None:
         """Return the call in the source that a frame is executing; None if it isn't found."""
+        # There is one position for each instruction of 2 bytes. A call is identified by where it ends.
         _, line, _, column = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
         calls = (part for part in self._nodes if isinstance(part, ast.Call))
         return next((call for call in calls if (call.end_lineno, call.end_col_offset) == (line, column)), None)

@@ -110,11 +110,11 @@ class Flow:
         self._tainted = set[str]()
         self._at_jumps = set[str]()  # tainted at a `break` or `continue`
         self._ever_tainted = set[str]()
-        self._is_conditional = False  # on a tainted value
+        self._is_conditional = False  # the present code runs under a condition on a tainted value
         self._line = 0
         self.holders = set[str]()
         self.written_parameters = set[str]()
-        self.line_of_change = 0  # of a parameter
+        self.line_of_change = 0  # the line that has last modified one of the function's parameters
         self.returns_taint = False
 
     def run(self, tainted: Iterable[str] = (), *, is_conditional: bool = False) -> None:
@@ -337,7 +337,7 @@ class Flow:
 
     def _parts(self, node: ast.AST) -> bool:
         """Analyse all children of a node, and return whether any is tainted."""
-        return any([*map(self._value, ast.iter_child_nodes(node))])
+        return any([*map(self._value, ast.iter_child_nodes(node))])  # a list, so that `any` skips no child
 
     def _in_turn(self, parts: Iterable[ast.AST]) -> bool:
         """Return whether any part is tainted, where each part may decide whether the later ones are evaluated."""
@@ -354,6 +354,7 @@ class Flow:
         arguments = _arguments_of(node)
         tainted = [part for part in (receiver, *arguments) if self._value(part)]
         if not (tainted or self._is_conditional or node is self._source):
+            # `locals()` and the like expose all variables, including the tainted ones.
             return not arguments and any(callee.function is reader for reader in (locals, globals, vars))
         effect = effect_of(callee)
         if effect is Effect.LOGS_METRIC:
