@@ -56,7 +56,7 @@ class SeededBatches:
     def __getitems__(self, request: Sequence[Any]) -> Any:
         """Load and collate a batch. The request is its position, followed by the indices of its samples."""
         position, *indices = request
-        with self._as_rank(position[1]):
+        with self._as_rank(position[1]):  # the batch's number decides which rank the data set sees
             return self._load_seeded(position, lambda: self._collate(self._samples(indices)))
 
     def probe(self, index: int) -> list[Any]:
@@ -73,9 +73,7 @@ class SeededBatches:
 
         The first call searches for generators, and loads again if loading has made new ones.
         """
-        if (
-            self._other_generators is None
-        ):  # not before: `worker_init_fn` may make generators, and so may the first batch
+        if self._other_generators is None:  # searched this late, as `worker_init_fn` may make generators
             others = OwnGenerators()
             self._other_generators = others
             roots = {"dataset": self._dataset, "collate_fn": self._collate}
@@ -325,7 +323,7 @@ class Batches:
         assert isinstance(self.stream, WholeStream)
         with self._stream_as_rank(0):
             num_left = self.stream.num_left(position, limit)
-        if not num_left and not position[1]:
+        if not num_left and not position[1]:  # not even a first batch
             raise no_batches_error(self._loader.dataset)
         return num_left
 

@@ -21,9 +21,7 @@ class Epochs:
     batches_per_step: int
     last_done_step: int  # number of the last step before `next_batch`
     next_batch: BatchPosition
-    epoch_size: (
-        int | None
-    )  # batches of this epoch, also assumed of later ones; None when the length of the data is unknown
+    epoch_size: int | None  # batches in this epoch, also assumed for later ones; None if unknown
     stop_epoch: int | None = None  # the loop ends before this epoch; None if it ends with step `final_step`
     final_step: int | None = None
     ends_with_data: bool = False  # the loop is one pass over data of unknown length
@@ -60,7 +58,7 @@ class Epochs:
     ) -> Iterator[BatchPosition]:
         """Yield the batches that a worker needs after `position`, up to the epoch's end.
 
-        There the script may change the data.
+        It looks no further, as the script may change its data between epochs.
 
         Args:
             missing: returns the numbers of the worker's remaining batches in this step.

@@ -123,7 +123,7 @@ class ProcessLane(Lane):
         """Return a copy of the whole stream; `datasets` itself then picks the shards of this loader process."""
         info = get_worker_info()
         assert info is None or info.id == self._index, "a loader gives requests to its processes in turn"
-        return self._data.shard(1, 0, False)  # a copy, which takes the state
+        return self._data.shard(1, 0, False)  # shard 0 of 1: a copy, into which a state can be loaded
 
 
 class ProcessReader(LaneReader):
@@ -141,7 +141,7 @@ class ProcessReader(LaneReader):
 
     def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
         ((_, number),) = request
-        with self._as_rank(number % self._num_lanes // self._num_processes):
+        with self._as_rank(number % self._num_lanes // self._num_processes):  # each rank has one lane per process
             return super().__getitems__(request)
 
     def _new_lane(self, index: int, epoch: int, state: Sequence[Any] | None) -> Lane:

@@ -141,6 +141,7 @@ class LongOrder(Order):
         self._read_up_to(needed.stop, forget_before=needed.start)
         if self._reader.has_ended:
             return self._start + len(self._window)
+        # The end is not in sight, so the estimate must lie beyond the needed batches.
         return max(self._reader.length or ENDLESS * max(1, len(needed)), needed.stop + 1)
 
     def get(self, number: int) -> Any | None:
@@ -163,7 +164,7 @@ class LongOrder(Order):
 
 
 class SamplerReader:
-    """Reads a loader's batch sampler; what is drawn between two pieces doesn't change what the sampler draws.
+    """Reads a loader's batch sampler in pieces. Random numbers used between two pieces don't affect its order.
 
     Attributes:
         length: the number of batches that the sampler tells.
@@ -296,4 +297,4 @@ def length_of(thing: Any) -> int | None:
     except (TypeError, NotImplementedError):  # a batch sampler has `__len__`, whatever its sampler has
         return None
     except OverflowError:
-        return 1 << 62
+        return 1 << 62  # the length is too large for `len`, so any huge number serves

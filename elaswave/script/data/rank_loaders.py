@@ -39,7 +39,7 @@ LACKS_EPOCHS = (
 
 
 def compared(data: RankData) -> RankData:
-    """Return the data with what the first batches of ranks 0 and 1 tell of it.
+    """Return `data` with `has_indices`, `are_alike` and `digest` set, from the first batches of ranks 0 and 1.
 
     Raises NotElastic if a rank's loader doesn't repeat its first batch.
     """
@@ -53,6 +53,7 @@ def compared(data: RankData) -> RankData:
 
 
 def _made(data: RankData, rank: int) -> Any:
+    """Make a new loader as the script would on `rank`, and leave the global random generators unchanged."""
     with restoring(GLOBAL_GENERATORS), data.as_rank(rank):
         return data.make()
 
@@ -146,7 +147,7 @@ class InterleavedRanks(Stream):
         self._per_step = per_step
         self._readers = dict[int, RankReader]()
         self._present_rank = data.own_rank  # whose loader tells where the epoch ends
-        self._last_round: int | None = None  # of the epoch, if the present step has that
+        self._last_round: int | None = None  # batches per rank in the epoch, if it ends in the present step
         self._own_beginning = -1, ""  # an epoch, and the digest of its first batch in the script's own loader
         self._compared_epoch: float = -1
         self._is_in_steps = False
@@ -195,7 +196,7 @@ class InterleavedRanks(Stream):
         """Warn if a loader's batches depend on its earlier iterations, which only the failed worker has made."""
         if epoch and not self.bookmarks.get(str(rank)):
             first_digest = partial(_first_digest, self._data, _made(self._data, rank), rank, self._seed, epoch)
-            if first_digest() != first_digest():
+            if first_digest() != first_digest():  # two iterations over the same loader
                 worker_log.warning(LACKS_EPOCHS.format(rank=rank, epoch=epoch))
 
     def _compare_own_loader(self, epoch: int, other_rank: int) -> None:
@@ -208,7 +209,7 @@ class InterleavedRanks(Stream):
             self._own_beginning = epoch, first_digest(data.own_loader)
         self._compared_epoch = epoch
         if first_digest(_made(data, data.own_rank)) != self._own_beginning[1]:
-            self._compared_epoch = float("inf")
+            self._compared_epoch = float("inf")  # never compare again
             worker_log.warning(HAS_CHANGED.format(rank=other_rank, epoch=epoch))
 
     def _reader_of(self, rank: int) -> RankReader:

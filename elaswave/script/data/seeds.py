@@ -25,7 +25,7 @@ Generator = torch.Generator | random.Random | np.random.Generator
 
 
 def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] = ()) -> None:
-    """Seed the generators of torch, `random` and numpy, and some of the script's own, by the position of the draws."""
+    """Seed the generators of torch, `random` and numpy, and some of the script's own, by a position in the training."""
     key = key_of(seed, *position)
     rng.seed_global(key)
     device.seed(key)
@@ -36,7 +36,7 @@ def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] =
 def keep_initial_seed(seed: int) -> None:
     """Let `torch.initial_seed()` return the script's own seed, also after the present state was saved and restored."""
     state = torch.default_generator.get_state()
-    state[:8] = _bytes_of(seed)
+    state[:8] = _bytes_of(seed)  # the generator's state begins with the initial seed, which affects no later number
     torch.default_generator.set_state(state)
 
 

@@ -114,7 +114,7 @@ class Prefetcher:
         if not self._requested or self._requested[0] != position:  # a new epoch, or members have changed
             if self._needs_new_processes(position):
                 self.close()  # otherwise new processes would inherit the old loader
-            if self._loader is None:  # its truth would be its length
+            if self._loader is None:  # `not self._loader` would call its `__len__`
                 self._loader = self._make_loader()
             self._requested.clear()
             self._positions = chain([position], self._upcoming(position))
@@ -154,7 +154,7 @@ class Stream:
     def __init__(self) -> None:
         self._batches: dict[BatchPosition, Any] = {}
         self._first_of_step: BatchPosition = (0, 0)
-        self._first_needed: BatchPosition = (0, 0)  # on the way to it, a resumed run keeps no batch
+        self._first_needed: BatchPosition = (0, 0)  # earlier batches are read past, and not cached
 
     def begin_step(self, position: BatchPosition, *, keeps_last: bool = False) -> None:
         """Drop the cached batches before the one at which a step begins.
@@ -398,7 +398,7 @@ class LaneReader:
                 if lane.batches_read > batches_before:
                     break
             state = lane.state() if lane.batches_read % REPORT_EVERY == 0 else None
-            seed_all(self._seed, *key, 1)  # draws for the batch must not depend on what was read ahead
+            seed_all(self._seed, *key, 1)  # a separate seed for `collate_fn`, independent of what was read ahead
             generators.seed(self._seed, *key, 1)
             return self._batch_of(samples), state, lane.passes
 
@@ -502,7 +502,7 @@ class WholeStream(Stream):
 
     def report(self, *, is_first: bool = True) -> Any:
         """Return a new bookmark if one is due; otherwise None. Only the first worker reports, as all know the same."""
-        last = self.bookmarks[-1] if self.bookmarks else [self._epoch, 0]
+        last = self.bookmarks[-1] if self.bookmarks else [self._epoch, 0]  # begins with epoch and batches read
         if (
             not is_first
             or self._seeded_data is None
@@ -533,7 +533,7 @@ class WholeStream(Stream):
             if self._seeded_data is not None and its_epoch == epoch and batches_read <= number:
                 self._loader.load_state_dict(states.from_text(state))
                 self._batches_read = batches_read
-                self._passes = passes - 1
+                self._passes = passes - 1  # `_begin_pass` counts it again
                 break
         self._loaded = self._begin_pass()
 
@@ -564,7 +564,7 @@ class WholeStream(Stream):
 
 def _with_data(loader: Any, data: Any) -> Any:
     """Return a copy of a loader that reads other data."""
-    copied = copy.copy(loader)  # which refuses to have its data changed, except like this
+    copied = copy.copy(loader)  # a loader refuses a new `dataset`, so that is written to its `__dict__`
     vars(copied).update(dataset=data, _iterator=None, next_iter_state=None)
     vars(copied).pop("state_dict", None)  # see `bookmark`
     if loader.num_workers:

@@ -268,7 +268,9 @@ class Buffers:
         """Return one digest of all buffers, given the results of `add_digests`."""
         self._large_digests |= {
             # `add_digests` gives a large buffer the key (LARGE_ELEMENTS, its index).
-            key[1]: value for key, value in results.items() if isinstance(key, tuple) and key[0] == LARGE_ELEMENTS
+            key[1]: value
+            for key, value in results.items()
+            if isinstance(key, tuple) and key[0] == LARGE_ELEMENTS
         }
         return combine([results.get(SMALL_KEY, 0), *self._large_digests.values()])
 

@@ -41,8 +41,8 @@ class StateComparison:
         self._workers = workers
         self._status = status
         self._digests = Digests()
-        self._is_watched = False  # a worker has changed buffers alone before
-        self._versions: int | None = None
+        self._is_watched = False  # buffers have differed between workers before, so `commit` compares them, too
+        self._versions: int | None = None  # the sum of the parameters' version counters after the last step
         self._num_writes: int | None = None  # to parameters, in the last step
 
     def begin_loop(self, buffers: Buffers) -> None:
@@ -166,6 +166,7 @@ class StateComparison:
         own_digests = self._kept.digest_each()
         first = states.broadcast(workers.group, own_digests if workers.is_first else None, 0)
         key = next((key for key in {**first, **own_digests} if first.get(key) != own_digests.get(key)), "")
+        # If no single parameter differs, the default makes messages say just "weights".
         return next(filter(None, workers.gather("looks for a difference", key)), "0.weights")
 
     def count_writes(self) -> None:

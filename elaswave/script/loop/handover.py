@@ -116,7 +116,7 @@ class Handover:
         """Write a request that takes the place of all earlier ones, and return its name."""
         name = self.write([request.journal, request.events, request.state, request.point and [*request.point]])
         write_file(self.folder / NEWEST_FILE, name)
-        for path in self.folder.glob("[!.]*.pt"):
+        for path in self.folder.glob("[!.]*.pt"):  # hidden files are still being written
             if path.name not in (name, request.state):
                 path.unlink(missing_ok=True)
         return name

@@ -71,7 +71,7 @@ class Announcer:
         for worker_id, position in mesh.notes_with(WAITS_TAG).items():
             if before is None or position < before:
                 mesh.forget_note(worker_id, WAITS_TAG)
-                self.announce(mesh, [worker_id], REACHED_TAG, position + b"\0")  # before any later position
+                self.announce(mesh, [worker_id], REACHED_TAG, position + b"\0")  # the next larger byte string
 
 
 class Wait:
@@ -134,4 +134,5 @@ def relay(mesh: Mesh, route: Route, own_position: bytes = b"") -> None:
 
 
 def _whom_to_ask(mesh: Mesh, route: Route) -> str:
+    """Return the main worker's id if there is a connection to it, or else that of the neighbour towards it."""
     return route.main_id if route.main_id in mesh.links else route.upstream

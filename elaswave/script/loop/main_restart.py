@@ -36,7 +36,7 @@ class MainRestart:
 
     def __init__(self) -> None:
         self.owes_task = False
-        self._is_impossible = False  # the state can't be saved, so a survivor's attempt is its only chance
+        self._is_impossible = False  # no restart can work, as the state can't be saved; a survivor stands in
 
     def lacks_setup(self, view: View) -> bool:
         """Return whether the job has no worker that has run the script's `if is_main` setup, and none is coming.

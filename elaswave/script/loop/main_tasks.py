@@ -93,16 +93,17 @@ class MainTasks:
         self._section = b""
         self._barriers_passed = 0
         self._last_claim_position = b""
-        self._do_all_wait = False  # at that position; otherwise only the next in line
+        self._do_all_wait = False  # all workers wait at that position, and not only the one that would take over
         self._is_alone = False
-        self._leads_after_training = 0  # this worker has taken over after so many trainings
+        self._leads_after_training = 0  # how many trainings had ended when this worker took the lead; 0: never
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
         self._is_standing_in = False
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
         self._meetings: Meetings | None = None  # since the last training
         self._announcer = Announcer()
         self._notices = Notices()
-        self._before_recovery = -1, 0  # agreements and workers, when this one last recovered in a wait for the main one
+        # The agreement count and the number of workers before the last recovery during a wait for the main worker.
+        self._before_recovery = -1, 0
 
     def follow(self, loop: "Loop") -> None:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
@@ -173,7 +174,7 @@ class MainTasks:
             return
         if not successor.setup.is_explicit:
             successor.MAIN_WORKER_QUESTIONS.check()
-            if self.pass_point(call_site_of(sys._getframe(2))) is not None:
+            if self.pass_point(call_site_of(sys._getframe(2))) is not None:  # the frame that has asked `is_main`
                 return
         if self._position() is not None and (loop := self._loop()) is not None:
             if main_restart.can_repeat_task(loop) and successor.is_script_asking():

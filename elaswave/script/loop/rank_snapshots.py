@@ -106,9 +106,9 @@ class RankSnapshots:
         self.for_checkpoint: dict[int, torch.Tensor] = {}
         self.held: dict[int, RankValues] = {}
         self._pending: Pending | None = None
-        self._members: list[int] = []  # the beginning of serials, as long as the members stay the same
-        self._count = 0
-        self._num_kept = -1
+        self._members: list[int] = []  # the membership epoch and the number of workers, with which serials begin
+        self._count = 0  # meetings with these members; the last part of a serial
+        self._num_kept = -1  # the number of kept objects when `schedules` was made
         self._ring = Neighbours()
         self._sender_ranks: Sequence[int] = ()
         self._rows: Sequence[Row] = ()  # of the safe point
@@ -452,9 +452,9 @@ class RankSnapshots:
 
         A further failure may come before the next meeting.
         """
-        self._members = []
+        self._members = []  # forces a new choice of neighbours
         self._note_members()
-        self._members = []
+        self._members = []  # and another one at the next meeting
         group = self._loop.workers.group
         notes = group.exchange_notes(self._own.committed.encode(), self._ring.receivers, self._ring.senders)
         self.held = {rank: values_of(note) for rank, note in zip(self._sender_ranks, notes, strict=True)}

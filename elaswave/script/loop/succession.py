@@ -61,8 +61,8 @@ class Leader:
     def __init__(self) -> None:
         self.has_successor_ended = False
         self._handover: Handover | None = None
-        self._state: tuple[str, Point] | None = None  # that the successor has got, while it can go on from it
-        self._answered: tuple[tuple[int, int, bool], Answer] | None = None  # and where in the script that was
+        self._state: tuple[str, Point] | None = None  # the file and point of the state sent, while that is valid
+        self._answered: tuple[tuple[int, int, bool], Answer] | None = None  # the last answer's place, and that answer
         self._has_invited = False
         self._is_busy = False
         self._notices = Notices()
@@ -289,6 +289,7 @@ class Successor(SuccessorRole):
 
         This runs after the script's handlers, which close its logs, as the job may end once the survivor has heard it.
         """
+        # Python sets `sys.last_value` after an uncaught exception.
         if self.is_main and self._pid == os.getpid() and not hasattr(sys, "last_value"):
             self._answer(has_ended=True)
 

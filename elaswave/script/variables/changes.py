@@ -169,7 +169,7 @@ class Changes:
         numbers = sorted({number for row in changed for number in row})
         paths = {short_digest(path): path for path in present.by_path}
         digests = [present.by_path[paths[number]].digest if number in paths else UNKNOWN for number in numbers]
-        table = gather_rows(group, [*digests, UNKNOWN])
+        table = gather_rows(group, [*digests, UNKNOWN])  # one more column, so that no row is empty
         message = None
         if group.rank == survivors[0]:
             columns = differing_columns([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
@@ -193,8 +193,6 @@ class Changes:
         """Remember the `paths` that have changed in other processes, with the holders of numbers, arrays and lists.
 
         Warnings about changes that may have been missed then name only objects that are known to change.
-
-        A replacement uses them to warn only of those objects of libraries that are known to change.
         """
         kinds = {path: type(present.by_path[path].thing) for path in paths & present.by_path.keys()}
         counted = [path for path, kind in kinds.items() if kind in (int, list, deque) or issubclass(kind, COMPUTED)]
@@ -344,8 +342,8 @@ class Changes:
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
         """Return whether a differing value may be each process's own: new bookkeeping in a library's object.
 
-        This holds with one witness only, as a single worker can't show what is the same on all, of what was made since
-        the first loop began.
+        `witnesses` is the number of processes known to have the sent value. A single one can't show that a value made
+        during the training is the same on all workers.
         """
         assert self._baseline is not None
         is_new = change.path not in self._baseline.digests and change.path not in self.skipped_paths

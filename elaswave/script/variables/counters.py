@@ -17,7 +17,7 @@ def count_of(counter: Any) -> ctypes.c_ssize_t | None:
     field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
     if type(counter) is itertools.count:
         return field if repr(counter) == f"count({field.value})" else None
-    return field if field.value == counter.__reduce__()[1][1] else None
+    return field if field.value == counter.__reduce__()[1][1] else None  # check it against the pickled count
 
 
 def is_counter(thing: Any) -> bool:
@@ -65,7 +65,7 @@ def _advance(iterator: Any, rest: range, distance: int) -> bool:
     It also moves backward, for an inner loop. From Python 3.12 on, an iterator has forgotten the numbers behind it, so
     its fields are written directly.
     """
-    index = iterator.__reduce__()[2]
+    index = iterator.__reduce__()[2]  # None from Python 3.12 on
     if index is not None:
         iterator.__setstate__(index + distance)
         return index + distance >= 0

@@ -62,7 +62,7 @@ class MainValues:
         self._last_changed_early = set[str]()
         self._of_main = set[str]()  # paths that the main worker has changed, and this one hasn't
         self._outdated = set[str]()  # those of them whose last change is still on the main worker's device
-        self._unremarkable = set[str]()  # too large, but named already, or changed by this worker, too
+        self._unremarkable = set[str]()  # paths that need no warning of their size: warned of, or changed here, too
         self._on_device = OnDevice()
         self._report: dict[str, Any] = {}
         self._reported: Capture | None = None

@@ -34,7 +34,7 @@ def instruction_of(frame: FrameType) -> int:
     """
     offset = frame.f_lasti
     while dis.opname[frame.f_code.co_code[offset]] == "CACHE":
-        offset -= 2
+        offset -= 2  # the size of an instruction
     return offset
 
 
@@ -64,7 +64,7 @@ def _calls_directly(addresses: list[int], header_of_callee: list[int]) -> bool:
     """
     if all(addresses):
         return addresses[0] in header_of_callee
-    function = _object_at(max(addresses))
+    function = _object_at(max(addresses))  # one word is NULL, and which one depends on the Python release
     while type(function) in (partial, MethodType):
         function = getattr(function, "func" if type(function) is partial else "__func__")
     calls = (vars(base)["__call__"] for base in type(function).__mro__ if "__call__" in vars(base))
@@ -133,7 +133,7 @@ def _depths_of(code: CodeType, instructions: list[dis.Instruction]) -> dict[int,
     depths = {first: 0}
     pending = [first]
     for handler in dis.Bytecode(code).exception_entries:  # type: ignore[attr-defined]
-        depths[handler.target] = handler.depth + handler.lasti + 1
+        depths[handler.target] = handler.depth + handler.lasti + 1  # the 1 is the exception
         pending.append(handler.target)
     while pending:
         offset = pending.pop()

@@ -83,9 +83,9 @@ def resets_among(changes: Changed, committed: RankValues) -> Resets:
 def _if_empty(record: Record, change: Change) -> Change | None:
     """Return the whole value that a change makes of a record, or None if that is not empty."""
     entries = dict[int, str]()
-    for position in reversed(range(change.length)):  # a growing list shows at its end that it isn't
+    for position in reversed(range(change.length)):  # backwards, as a growing list's new values end it soonest
         entries[position] = change.entries[position] if position in change.entries else record.entries[position]
-        if entries[position].rpartition("\n")[2] not in EMPTY_TEXTS:
+        if entries[position].rpartition("\n")[2] not in EMPTY_TEXTS:  # in a dict, the key's line comes first
             return None
     return change._replace(entries=entries) if _has_empty_head(change) else None
 

@@ -64,22 +64,21 @@ class Script:
         self.loader: Any = None
         self._outer_roots = set[str]()
         self._held_by_framework = dict[str, Any]()
+        # Rank 1 gives the warnings, as the main worker can't tell which changes are its alone.
         self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
         self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
         self.visible_every = 0
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
-        self._repeated_batches = set[
-            int
-        ]()  # batches of this pass that the script has seen, and that are computed again
-        self._row_size = 1  # the same for a loop that gets all batches of a step
+        self._repeated_batches = set[int]()  # batches that the script has seen in this pass, and that come again
+        self._row_size = 1  # like `visible_every`, but for a loop that gets all batches of a step
         self._before_pass: Undo | None = None
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
         self._before_step: Undo | None = None
         self._after_step: Undo | None = None  # see `note_forward`
         self._iterators = list[Any]()
-        self._positions = dict[int, Any]()  # of these after the last step, by id
+        self._positions = dict[int, Any]()  # where the script's iterators stood after the last step, by id
         self._can_repeat_steps = True
         self._left_roots: Roots | None = None  # see `return_to_step`
 

@@ -109,7 +109,7 @@ def _add_operand(value: Any, stacks: Stacks, depth: int) -> None:
     if is_counter(value) and not any(value is counter for counter in stacks.counters):
         stacks.counters.append(value)
         if (rest := rest_of(value)) is not None:
-            stacks.layout.append((rest.step, rest.start + len(rest) * rest.step))
+            stacks.layout.append((rest.step, rest.start + len(rest) * rest.step))  # the range's step and end
     for source in sources:
         _add_operand(source, stacks, depth - 1)
 
@@ -121,7 +121,7 @@ def _sources_of(value: Any) -> list[Any] | None:
     """
     kind = type(value)
     if is_counter(value):
-        return [value.__reduce__()[1][0]] if kind is enumerate else []
+        return [value.__reduce__()[1][0]] if kind is enumerate else []  # its constructor's first argument
     if kind is zip:
         return [*value.__reduce__()[1]]
     if kind is GeneratorType and value.gi_suspended:

@@ -331,7 +331,7 @@ def _fields_and_parts(thing: Any) -> tuple[Any, list[Any]]:
     with suppress(TypeError, ValueError, BufferError), memoryview(thing) as memory:
         return _checksum_of(np.frombuffer(memory, np.uint8)), []
     if not any(module_of(base).startswith(READABLE_IN_MEMORY) for base in kind.__mro__[:-1]):
-        return ("unseen", next(_unique_numbers)), []
+        return ("unseen", next(_unique_numbers)), []  # never equal to an earlier result, so it counts as changed
     fields = ctypes.string_at(id(thing) + object.__basicsize__, kind.__basicsize__ - object.__basicsize__)
     return fields, gc.get_referents(thing)
 

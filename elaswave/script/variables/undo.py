@@ -144,9 +144,9 @@ class Undo:
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._iterators: list[tuple[str, Any, Any]] = []  # each with its path and its position
         self._bytes_left = copied_max
-        self._library_objects: list[Reached] = []  # the outermost plain ones
-        self._outlines: list[tuple[Reached, Outline]] = []  # of those that aren't plain
-        self._inner = set[int]()  # ids of the plain ones, and of the objects in them
+        self._library_objects: list[Reached] = []  # the outermost objects of libraries that can be copied
+        self._outlines: list[tuple[Reached, Outline]] = []  # to notice changes in those that can't
+        self._inner = set[int]()  # ids of the copied objects of libraries, and of the objects in them
         seen = {*left_out}
         while roots:  # the objects of libraries come last, so that they take no room from the script's own
             roots = self._plain_among(self._note_all(roots, seen))
@@ -356,7 +356,7 @@ def _is_one_block(tensor: torch.Tensor) -> bool:
 def _is_other_value(before: Any, now: Any) -> bool:
     """Return whether a number, tensor or array has another value than `before`; false for other kinds of values."""
     if type(before) in (int, float):
-        return type(now) is not type(before) or (now != before and now == now)
+        return type(now) is not type(before) or (now != before and now == now)  # `now == now` is false for NaN
     if issubclass(type(before), np.number):
         return _is_other_value(before.item(), now.item() if issubclass(type(now), np.number) else now)
     if type(before) is not type(now) or type(now) not in ARRAYS or before is now:

@@ -182,6 +182,7 @@ def _digest_of_entries(entries: Any) -> int | None:
     """Return one digest for the entries of a long container, or None if it holds objects."""
     listed = [*entries.items()] if isinstance(entries, dict) else entries
     try:
+        # Version 2 of the format has no back references, so the bytes don't depend on which objects are shared.
         return short_digest(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
     except (ValueError, BufferError):
         return None

@@ -23,8 +23,8 @@ from elaswave.state.states import is_immutable
 COMPARED_MAX = 1_024  # entries that each scan compares; of a longer container, its end and a moving window
 REWRITTEN_COMPARED_MAX = 8_192  # the same for one that is known to change in the middle
 LIST_COMPARED_MAX = 65_536  # the same for a list, whose memory is compared
-END = 8
-WINDOW = 64
+END = 8  # the last entries of a long container, which every scan compares
+WINDOW = 64  # entries in the moving window
 VISITED_MAX = 8  # objects in a long or growing container that each scan visits; of more, the last ones and one in turn
 LAST_VISITED = 2
 OBJECTS_MAX = 1_024  # a container with more at the baseline is a data set, whose samples aren't watched
@@ -544,7 +544,7 @@ def _without_ids(keys: list[Any], scan: Scan) -> list[Any]:
 def _texts_at(values: list[Any], positions: Sequence[int]) -> Iterable[str]:
     """Return the values at these positions as JSON texts, with `PART` for each mutable object."""
     chosen = [*map(values.__getitem__, positions)]
-    if object not in map(type, chosen):
+    if object not in map(type, chosen):  # a quick test for `MISSING`, which is a bare `object()`
         return texts_of(chosen)
     return [PART if value is MISSING else text_of(value) for value in chosen]
 

@@ -335,7 +335,7 @@ class Members(Node):
         elif all(map(is_immutable, members := set(thing))):
             self.members = members
         else:
-            self.is_given_up = True  # in silence: objects have no name in another process
+            self.is_given_up = True  # not reported, as another process could not identify the members
 
     def check(self, thing: Any, scan: Scan) -> None:
         """Report the set if its members have changed; those of a large set of equal length are compared less often."""

@@ -34,7 +34,7 @@ class Outbox:
         self.pending: dict[str, Change | None] = {}
         self.left_out: dict[str, bool] = {}
         self._copies: list[DeviceCopy] = []
-        self._growth_max = 0  # by which the pending changes can enlarge the committed values
+        self._growth_max = 0  # an upper bound on the bytes that the pending changes add to the committed values
         self._commits = 0
         self._confirmed: dict[str, Change | None] = {}  # what was pending before the last commit
 
@@ -95,7 +95,8 @@ class Outbox:
 
     def confirm(self, capture: Capture) -> None:
         """Remove a capture's changes from the pending ones, once the committed values have them."""
-        if capture.commits < self._commits:  # it may undo what the last commit has set, and what is true again
+        # The capture predates the last commit and may revert its values, so these become pending again.
+        if capture.commits < self._commits:
             merged = {path: _merged(self._confirmed.get(path), change) for path, change in self.pending.items()}
             self.pending = self._confirmed | merged
         self._commits += 1

@@ -35,7 +35,7 @@ _ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
 def text_of(value: Any) -> str:
     """Return an immutable value as JSON without a line break; `UNKNOWN` if it can't be restored."""
     kind = type(value)
-    if kind is float and value - value == 0:
+    if kind is float and value - value == 0:  # a quick test that it is finite
         return repr(value)
     if kind is str:
         return encode_basestring_ascii(value)
@@ -151,6 +151,7 @@ class Change(NamedTuple):
         """The approximate bytes of the change, which count towards the limits of a capture and of a rank's values."""
         data_bytes = self.data.size if isinstance(self.data, Staged) else len(self.data)
         entries_bytes = sum(map(len, self.entries.values())) + len(self.entries) if self.entries else 0
+        # The address counts twice, as the path is about as long.
         return 2 * len(self.address) + len(self.head) + data_bytes + entries_bytes + RECORD_BYTES
 
     @property
@@ -174,7 +175,7 @@ def message_of(changes: Mapping[str, Change | None], left_out: Collection[str]) 
         texts = [*entries.values()] if positions else [*map(entries.__getitem__, range(len(entries)))]
         rows.append((path, address, is_lasting, head, length, positions, texts, len(data)))
         blocks.append(data)
-    return _framed([False, dropped, [*left_out], rows], blocks)
+    return _framed([False, dropped, [*left_out], rows], blocks)  # False: only changes, not all values
 
 
 def _framed(skeleton: Any, blocks: Iterable[bytes]) -> bytes:

@@ -230,7 +230,7 @@ class Restoration:
 
     def _container(self, address: Address, details: list[Any], record: Record, present: Any, *, is_reused: bool) -> Any:
         """Return a container with the recorded entries; a mutable `present` one is filled in place if `is_reused`."""
-        kind = _class(details[0], details[1], present)
+        kind = _class(details[0], details[1], present)  # the details are module, class name, and `maxlen` or factory
         base: Any = base_of(kind)
         is_mutable = base is not tuple
         container = present
@@ -319,7 +319,7 @@ def _generator(details: list[Any], data: bytes, present: Any, device: torch.devi
     module, name, option = details
     kind = _class(module, name, present)
     if issubclass(kind, random.Random):
-        state = option[0], tuple(array.array("I", data)), option[1]
+        state = option[0], tuple(array.array("I", data)), option[1]  # version, Mersenne state, cached Gaussian
         generator = present or random.Random.__new__(kind)
     elif kind is torch.Generator:
         state = torch.frombuffer(bytearray(data), dtype=torch.uint8)
@@ -443,7 +443,7 @@ def _new_container(kind: Any, option: Any, present: Any) -> Any:
     container = _new_object(kind)
     if isinstance(container, deque):
         deque.__init__(container, (), option)
-    elif isinstance(container, defaultdict) and option != ["", ""]:
+    elif isinstance(container, defaultdict) and option != ["", ""]:  # that name means no factory
         factory = present.default_factory if isinstance(present, defaultdict) else None
         container.default_factory = factory if [*name_of_class(factory)] == option else _named(*option)
     return container
