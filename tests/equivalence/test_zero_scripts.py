@@ -86,6 +86,16 @@ def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm
     assert any("average" in line and "checkpoints lack" in line for line in output.splitlines())
 
 
+@pytest.mark.parametrize("stage", [2, pytest.param(3, marks=pytest.mark.slow)])
+def test_all_workers_start_from_the_weights_of_rank_0(stage, warm: Starter, tmp_path: Path):
+    arguments = {"stage": stage, "plain": True}
+    by_rank = "for weight in model.parameters(): weight.data += int(os.environ['RANK'])"
+    wounded = train(warm, tmp_path / "wounded", arguments, die="backward 3 other", COMPLETE_AT="4", SETUP=by_rank)
+    assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
+    real = train_with_deepspeed(warm, tmp_path / "real", arguments, SETUP=by_rank)
+    assert_close(wounded, real, rtol=1e-4, atol=1e-5)
+
+
 def test_workers_train_different_blocks_in_bf16_and_resume_with_their_teacher(warm: Starter, tmp_path: Path):
     arguments = {"stage": 2, "plain": True, "trains_towers": True, "bf16": True, "use_cpu": True}
     arguments["gradient_accumulation_steps"] = 2

@@ -17,7 +17,7 @@ STRATEGIES: Mapping[str, Mapping[str, Any]] = {  # in the order of their numbers
 }
 WITHOUT_EFFECT = {
     *("backward_prefetch", "backward_prefetch_policy", "forward_prefetch", "limit_all_gathers", "use_orig_params"),
-    "sync_module_states",  # a job checks that its workers begin with the same model
+    "sync_module_states",  # FSDP1 always starts from rank 0's weights here
     "final_state_dict_type",
     *("cp_backend", "sp_backend", "sp_seq_length_is_variable", "sp_attn_implementation"),
 }

@@ -25,6 +25,7 @@ from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.sharding import parallelism, tensor_parallel
 from elaswave.integrations.sharding.fsdp1 import WrapPolicy
+from elaswave.integrations.sharding.initial_weights import start_from_rank_0
 from elaswave.integrations.sharding.pretrained import check_model_releases, end_loading, warn_if_held_whole
 from elaswave.integrations.sharding.request import Groups, Sharding, Wrapping
 from elaswave.job import Job
@@ -98,7 +99,7 @@ def shard_model(
     optimizers: Iterable[torch.optim.Optimizer] = (),
     wrap_policy: WrapPolicy | None = None,
 ) -> None:
-    """Shard a model in place, unless it is already. Nothing is sent: each worker keeps its shard of its own model.
+    """Shard a model in place, unless it is already.
 
     The model moves to the mesh's device block by block; on the meta device it stays there. Give it to `job.keep`, also
     if it isn't trained.
@@ -117,6 +118,8 @@ def shard_model(
     if any(isinstance(module, fsdp.FSDPModule) for module in model.modules()):
         reason = "has parts that are sharded already"
         raise NotElastic("model", type(model).__name__, reason, "save these with save_model, and load them again")
+    if sharding.broadcasts_weights:
+        start_from_rank_0(model)
     if sharding.stays_whole:
         _keep_whole(model, sharding, mesh)
         use_masters(optimizers)

@@ -99,6 +99,12 @@ class Sharding:
         return 1 if self.groups is None else self.groups.size
 
     @property
+    def broadcasts_weights(self) -> bool:
+        """Whether all ranks start from rank 0's weights. Plain FSDP2 leaves each rank the shard of its own model."""
+        is_broadcast = self.zero is not None or self.efficient_loading or self.origin == "FSDP1"
+        return is_broadcast and not self.is_tensor_parallel
+
+    @property
     def is_fsdp2(self) -> bool:
         """Whether Accelerate would shard the model by FSDP2."""
         return self.origin == "FSDP2" and not self.is_tensor_parallel

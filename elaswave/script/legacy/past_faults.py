@@ -36,6 +36,7 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("initial weights that differed between the ranks", BATCH_HOOKS, Trait.SHARDED),
     Fault("a rank that the model has stored, in batches of a missing rank", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("Lightning's on_train_batch_start and on_train_batch_end", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("data that the script divides by rank, whose order this run keeps", OWN_LOADERS, Trait.FRAMEWORK),

@@ -8,6 +8,7 @@ from elaswave.script.legacy.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "different initial weights": "initial weights",
     "divides its data by rank": "divides by rank",
     "its own `get_batch_samples`": "own get_batch_samples",
     "between accumulated batches": "between accumulated batches",

@@ -1,4 +1,4 @@
-"""Rank 0's weights for an evaluation before the first training, where DDP would have broadcast them already.
+"""Broadcasts rank 0's weights before the first training: for an early evaluation, or a model that is to be sharded.
 
 The workers aren't connected yet, and the main worker may evaluate alone. So it writes the tensors that differ between
 ranks to the run folder, and waits for nobody longer than it would take to write all. Later workers find the same file.
@@ -23,25 +23,28 @@ WRITTEN_BYTES_PER_S = 1e8
 WEIGHTS_FILE = "weights.pt"
 
 
-def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int, ranks: int) -> None:
+def adopt_weights_of_main(module: torch.nn.Module, number: int | str, rank: int | None, ranks: int) -> None:
     """Give a module rank 0's parameters and buffers, through a file in the run folder.
 
     `number` is the module's index among those that the script has prepared, or another name that all workers give it.
+    `rank` is None in a standby, which only reads.
     """
     run = arrival.first_folder()
     assert run is not None
     folder = run / exchange.FOLDER / f"model-{number}"
     path = folder / WEIGHTS_FILE
     tensors = _tensors_of(module)
-    if not (path.exists() or has_begun(run)):
+    if rank is not None and not (path.exists() or has_begun(run)):
         folder.mkdir(parents=True, exist_ok=True)
         write_file(folder / str(rank), json.dumps({name: _digest_of(tensor) for name, tensor in tensors.items()}))
         if rank == 0:
             names = _differing(tensors, [folder / str(other) for other in range(ranks)])
             kept_file.save(path, {name: tensors[name].to("cpu", copy=True) for name in names})
-    exchange.await_files(run, [path], "an evaluation")
+    exchange.await_files(run, [path], "the broadcast of rank 0's weights")
     for name, weight in torch.load(path, mmap=True, weights_only=True).items() if path.exists() else ():
-        tensors[name].copy_(weight)
+        own = tensors.get(name)
+        if own is not None and _digest_of(own) != _digest_of(weight):  # a write would copy the pages of a mapped file
+            own.copy_(weight)
 
 
 def digest_of(module: torch.nn.Module) -> int:
