@@ -158,6 +158,10 @@ def with_lightning(case):
             super().__init__()
             self.net = Net()
 
+        def setup(self, stage):
+            if case in ("sampler", "subclass"):  # Lightning makes the loader for this, before it has read a checkpoint
+                assert self.trainer.estimated_stepping_batches
+
         def train_dataloader(self):
             return LOADERS[case]()
 

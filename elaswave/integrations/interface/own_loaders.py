@@ -47,11 +47,17 @@ class LoaderHook:
         self._random_states = [*map(state_of, GLOBAL_GENERATORS)]
         return call()
 
-    def for_script(self) -> Any:
-        """Call the script's function again, with the random states of the framework's call, and return its loader."""
+    @contextmanager
+    def drawing_again(self) -> Iterator[None]:
+        """Give the global random generators the states of the framework's call in this context."""
         with restoring(GLOBAL_GENERATORS):
             for generator, state in zip(GLOBAL_GENERATORS, self._random_states, strict=True):
                 set_state(generator, state)
+            yield
+
+    def for_script(self) -> Any:
+        """Call the script's function again, with the random states of the framework's call, and return its loader."""
+        with self.drawing_again():
             return self._make()
 
     def for_job(self) -> Any:

@@ -28,6 +28,11 @@ from elaswave.script.legacy import step_size
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy
 
+ASKED_EARLY = (
+    "estimated_stepping_batches was {estimated} before the checkpoint was read, but the run keeps the size of its "
+    "steps, and has {steps}. If a schedule depends on it, ask in configure_optimizers, or resume with as many workers"
+)
+
 
 def _length_of_fit(trainer: Any, epoch: Epoch) -> dict[str, int]:
     """Return the length of the training as a keyword argument of `Job.steps`.
@@ -50,6 +55,7 @@ class Fit:
         self._strategy = strategy
         self._until_teardown = until_teardown
         self._loader: Any = None  # the `StepLoader` of the job's present loop
+        self._hook: Any = None  # the `LoaderHook` of the script's `train_dataloader`
         self._progress: Any = None
 
     @property
@@ -76,14 +82,33 @@ class Fit:
         if size.accumulation != self._trainer.accumulate_grad_batches:
             self._until_teardown.enter_context(replaced(self._trainer, accumulate_grad_batches=size.accumulation))
 
-    def choose_loading(self, position: Any, *, has_ranks: bool) -> None:
-        """Let data loading see the rank if `has_ranks`, unless the run that is resumed at `position` began without."""
+    def prepare_loading(self, *, has_ranks: bool) -> None:
+        """Load data as in a new run, where it sees the rank if `has_ranks`.
+
+        A script's `setup` may have the loader made, as by `estimated_stepping_batches`, before a checkpoint is read.
+        """
+        self._hook = hook_of(self._trainer)
+        self._strategy.loader_hook = self._hook if has_ranks else None
+        source = self._trainer.fit_loop._data_source
+        make_loader = partial(self._hook.call_of_framework, source.dataloader)
+        self._until_teardown.enter_context(replaced(source, dataloader=make_loader))
+
+    def resume_loading(self, position: Any, *, has_ranks: bool) -> None:
+        """Load data as the run did that is resumed at `position`, and replace a loader that was made otherwise."""
+        strategy = self._strategy
+        was_by_rank = strategy.loader_hook is not None
         is_by_rank = has_ranks and self._runtime.may_load_by_rank(position, [self._trainer.lightning_module])
-        self._strategy.loader_hook = hook = hook_of(self._trainer) if is_by_rank else None
-        if hook is not None:
-            source = self._trainer.fit_loop._data_source
-            make_loader = partial(hook.call_of_framework, source.dataloader)
-            self._until_teardown.enter_context(replaced(source, dataloader=make_loader))
+        strategy.loader_hook = self._hook if is_by_rank else None
+        has_other_steps = strategy.workers != launched.initial_workers() or strategy.step_size.may_differ
+        loop = self._trainer.fit_loop
+        if loop._combined_loader is None or (is_by_rank == was_by_rank and not has_other_steps):
+            return
+        estimated = self._trainer.estimated_stepping_batches
+        loop._combined_loader = None
+        with self._hook.drawing_again():
+            loop.setup_data()
+        if (steps := self._trainer.estimated_stepping_batches) != estimated:
+            launched.world.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
 
     def enter_job(self, rows: DirectRows) -> None:
         """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.

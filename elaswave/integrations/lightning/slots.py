@@ -39,6 +39,7 @@ from elaswave.script.loop.step import Step
 
 LACKS_GRADIENTS = "{} reads .grad between two accumulated batches, where a sharded model has none"
 STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
+SKIPS_BATCHES = ("has returned -1, but the other workers need this one's batches", "use limit_train_batches")
 
 
 class Slots:
@@ -89,7 +90,12 @@ class Slots:
         trainer = self._trainer
         trainer.should_stop = trainer.should_stop or self._should_stop
         with self._phase:
-            plain_advance(fetcher)
+            try:
+                plain_advance(fetcher)
+            except StopIteration:
+                if self.is_within_batches:
+                    raise NotElastic("a hook", BATCH_START, *SKIPS_BATCHES) from None
+                raise
         self._should_stop = self._has_further_slot and trainer.should_stop and trainer.fit_loop._can_stop_early
         if self._should_stop:
             world.tell(STOPS_LATER)
@@ -190,8 +196,9 @@ class Slots:
         update_role()
         if BATCH_START in self._hooks and self._ranks > 1:
             self._phase.enter_context(watching_batch(batch))
-        if BATCH_START in self._hooks and (not slot or self._trainer.strategy.is_sharded):
-            self._phase.enter_context(telling_of_gradient_reads(module, BATCH_START))
+        shows_gradients = self._has_batch_hooks and slot > 0 and not self._trainer.strategy.is_sharded
+        if has_hooks and not shows_gradients:
+            self._phase.enter_context(telling_of_gradient_reads(module, *self._hooks - {BATCH_END}))
         if has_hooks and slot:
             self._watch_module()
         return batch

@@ -170,6 +170,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         role.follow_job(self.job, self.__logs.take_over)
         self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
         self.workers = launched.initial_workers()
+        self.__fit.prepare_loading(has_ranks=self.__evaluates_by_ranks)
         self.__logs.choose_folders()
 
     def __divide_prediction(self) -> None:
@@ -239,7 +240,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
                 take_over_logs(trainer.loggers if role.is_main() else (), runs)
         if self.__is_fitting:
             position = next((state.get("position") or {} for state in states if "workers" in state), None)
-            self.__fit.choose_loading(position, has_ranks=self.__evaluates_by_ranks)
+            self.__fit.resume_loading(position, has_ranks=self.__evaluates_by_ranks)
         if self.__evaluates_by_ranks:
             self.__limits.enter_context(self.by_ranks.installed(trainer))
         elif not launched.unedited_script:

@@ -39,6 +39,7 @@ FAULTS = (
     Fault("initial weights that differed between the ranks", BATCH_HOOKS, Trait.SHARDED),
     Fault("a rank that the model has stored, in batches of a missing rank", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("Lightning's on_train_batch_start and on_train_batch_end", BATCH_HOOKS, Trait.FRAMEWORK),
+    Fault("a training loader that Lightning has made in setup", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("data that the script divides by rank, whose order this run keeps", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("a Trainer's own get_batch_samples and save_model, and its loader's length", OWN_LOADERS, Trait.FRAMEWORK),
     Fault("a Trainer's tokens seen, sync_gradients and on_substep_end within a step", OWN_LOADERS, Trait.FRAMEWORK),

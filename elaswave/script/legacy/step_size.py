@@ -140,6 +140,11 @@ class StepSize:
         self._workers_now = 1
         self._older_run: StoredRun | None = None
 
+    @property
+    def may_differ(self) -> bool:
+        """Whether the resumed run may have another batch size or accumulation than the script asks for."""
+        return bool(self.kept) or self._older_run is not None
+
     def resume(
         self, position: Any, kept: list[Any] | None, *, workers: int, accumulation: int, workers_now: int
     ) -> None:

@@ -182,7 +182,7 @@ def test_a_checkpoint_from_between_two_batches_resumes_at_their_step(saved_at, t
     "hook",
     [
         *("on_before_batch_transfer", "on_after_batch_transfer", "on_train_batch_start", "training_step"),
-        *("on_before_zero_grad", "on_before_backward", "backward", "on_after_backward"),
+        *("on_before_zero_grad", "on_before_backward", "backward", "on_after_backward", "optimizer_step"),
     ],
 )
 def test_a_hook_that_reads_the_gradients_of_a_single_batch_is_named(hook, attribute, told):
@@ -248,3 +248,29 @@ def test_a_checkpoint_that_has_counted_steps_as_batches_resumes_at_its_batch(ste
     assert found.calls == expected.calls
     torch.testing.assert_close(found.weight, expected.weight)
     assert told == [progress.COUNTED_STEPS]
+
+
+class AskingEarly:
+    def setup(self, stage):
+        assert self.trainer.estimated_stepping_batches
+
+
+def test_a_loader_that_is_made_in_setup_resumes_with_the_world_size_of_its_run(tmp_path, monkeypatch, told):
+    monkeypatch.setenv("ELASWAVE_WORKERS", "2")
+    saving = callbacks.ModelCheckpoint(tmp_path, "{step}", every_n_train_steps=2, save_top_k=-1)
+    whole = fit(AskingEarly, callbacks=saving)
+    monkeypatch.setenv("ELASWAVE_WORKERS", "1")
+    expected, resumed = (fit(*mixins, resume=tmp_path / "step=2.ckpt") for mixins in ([], [AskingEarly]))
+    assert resumed.calls == expected.calls
+    assert torch.equal(resumed.weight, whole.weight)
+    assert [line.startswith("estimated_stepping_batches was 12") and "has 6." in line for line in told] == [True]
+
+
+@pytest.mark.parametrize("skipped", [3, 4])
+def test_a_hook_that_skips_the_rest_of_an_epoch_is_named(skipped):
+    class Skipping:
+        def on_train_batch_start(self, batch, index):
+            return -1 if index == skipped else None
+
+    with pytest.raises(NotElastic, match=r"on_train_batch_start.*limit_train_batches"):
+        fit(Skipping)

@@ -17,6 +17,7 @@ TOLD_AS_FAULT = {
     "accumulates with Lightning": "Lightning's hooks and counters",
     "stores its rank": "that the model has stored",
     "`on_train_batch_start`": "on_train_batch_start",
+    "`estimated_stepping_batches`": "has made in setup",
     "a save hook": "save hooks",
     "`on_substep_end` changes": "on_substep_end",
     "ignores the result": "reductions in place",
