@@ -63,7 +63,7 @@ class Barriers:
         elif self._world.is_in_real_batch:
             self._role.end_main_tasks()
             self.wait_for_workers()
-        elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
+        elif loop.status.is_computing or (loop.is_in_step and loop.script.is_batchwise):
             self._role.claim_main_task()
             self._role.end_main_tasks()
             self.wait_for_workers()

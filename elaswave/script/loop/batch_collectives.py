@@ -54,7 +54,8 @@ class BatchCollectives:
     """Answers the collectives in a step's batches, and decides whether wrong guesses need a further pass.
 
     Attributes:
-        size: the world size, once all workers know that batches call collectives; 0 before.
+        round_size: the number of ranks in these collectives, once all workers know that batches call any; 0 before.
+            The calls say it, not `LoopKind`, as a loop over `job.steps` may call a framework's collectives, too.
         were_imitated: the release that has written the checkpoint of this run only imitated these collectives.
         has_called: the present batch has called a collective.
         has_guessed: a batch of the present pass has got a guess.
@@ -62,12 +63,12 @@ class BatchCollectives:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.size = 0
+        self.round_size = 0
         self.were_imitated = False
         self.has_called = False
         self.has_guessed = False
         self._are_of_script = False  # the script's own code calls collectives, and may keep their results
-        self._own_size = 0  # like `size`, but as seen by this worker alone
+        self._own_round_size = 0  # like `round_size`, but as seen by this worker alone
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
         self._stored_ranks = StoredRanks(loop)
         self._batch: OpenBatch | None = None
@@ -84,12 +85,17 @@ class BatchCollectives:
     # -- the course of a pass ----------------------------------------------------------------------------------
 
     @property
-    def row_size(self) -> int:
-        """The number of consecutive batches of which the script's variables show only one; see `Script.begin_pass`.
+    def are_called(self) -> bool:
+        """Whether all workers know that batches call collectives."""
+        return self.round_size > 0
 
-        It is the world size if the script's own code calls collectives in batches, and otherwise 1.
+    @property
+    def row_size(self) -> int:
+        """The number of consecutive batches that give the script the same results of collectives.
+
+        It is `round_size` if the script's own code calls collectives in batches, and otherwise 1.
         """
-        return self.size if self._are_of_script else 1
+        return self.round_size if self._are_of_script else 1
 
     @contextmanager
     def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
@@ -138,7 +144,7 @@ class BatchCollectives:
         """
         loop = self._loop
         is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
-        lacks_workers = len(loop.workers.ids) != self.size * loop.assignment.partners
+        lacks_workers = len(loop.workers.ids) != self.round_size * loop.assignment.partners
         return (
             self._has_guessed_wrong
             and self._batch is not None
@@ -216,7 +222,7 @@ class BatchCollectives:
         name = call.partition(" ")[0]
         place = Place(-self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun)
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
-        self._own_size = size
+        self._own_round_size = size
         self.has_called |= batch.has_begun
         while len(attempt.calls) == self._known(place).settled and self._can_exchange(batch, size):
             if (values := self._exchange(name, value)) is not None:
@@ -272,7 +278,7 @@ class BatchCollectives:
         if batch.has_begun:
             return True
         has_worked_in_round = self._pauses_before_work == self._num_pauses
-        is_shown = not loop.script.will_put_back if loop.script.visible_every else not has_worked_in_round
+        is_shown = not loop.script.will_put_back if loop.script.is_batchwise else not has_worked_in_round
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:
@@ -301,7 +307,7 @@ class BatchCollectives:
     def report(self) -> list[Any] | None:
         """Return this worker's input to `review`; None if it knows of no collectives in batches."""
         has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
-        size = self.size or self._own_size
+        size = self.round_size or self._own_round_size
         if not size:
             return None
         return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
@@ -328,7 +334,7 @@ class BatchCollectives:
         return None
 
     def _learn(self, size: int, are_of_script: bool) -> None:
-        self.size = max(self.size, size)
+        self.round_size = max(self.round_size, size)
         self._are_of_script |= are_of_script
 
     def _settle_rounds(self) -> dict[Place, Knowledge]:
@@ -342,19 +348,19 @@ class BatchCollectives:
             for number, (calls, finished) in of_worker.items():
                 reports[number] = Report([*map(Call._make, calls)], finished)
         knowledge = dict[Place, Knowledge]()
-        for first in loop.assignment.all_batches[:: self.size]:
-            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.size)]
-            knowledge[Place(first // self.size)] = after_pass(of_round)
+        for first in loop.assignment.all_batches[:: self.round_size]:
+            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]
+            knowledge[Place(first // self.round_size)] = after_pass(of_round)
         return knowledge
 
     # -- members come and go -----------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
         """Return what new members, and the other members in a recovery, must know about these collectives."""
-        return [self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
+        return [self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
 
     def load(self, state: Sequence[Any]) -> None:
-        self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
+        self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
 
     def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
         """Merge the `state` of all members after a failure.

@@ -528,6 +528,15 @@ class Loop:
         )
 
     @property
+    def row_size(self) -> int:
+        """The number of consecutive batches of which the script's variables show only one.
+
+        A script that gets its batches one by one sees one of each round. So it counts the same on each worker, also
+        when others are lost.
+        """
+        return self.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
+
+    @property
     def must_check_determinism(self) -> bool:
         """Whether the next batch is computed twice to compare its gradients, as the determinism check."""
         is_open = not (

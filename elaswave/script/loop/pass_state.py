@@ -71,7 +71,7 @@ class PassState:
         self.release_gradients(sums)
         loop.ranks.repetitions.ask_for_determinism_check()
         if loop.collectives.has_guessed:
-            loop.script.undo_pass(loop.collectives.row_size)
+            loop.script.undo_pass(loop.row_size)
         loop.script.repeat_pass()
         loop.collectives.begin_anew(knowledge)
         loop.rechecks.begin_anew(self.step_number, self._num_batches)

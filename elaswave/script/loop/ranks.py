@@ -168,7 +168,7 @@ class Ranks:
         with_state = self._loop.workers.ids
         if self.sharded.size and self.why_unshrinkable:
             return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
-        needs_ranks = self.why_unshrinkable or self.steering.why_unshrinkable or self._loop.collectives.size
+        needs_ranks = self.why_unshrinkable or self.steering.why_unshrinkable or self._loop.collectives.are_called
         if not (self.are_real and (self.is_waiting or needs_ranks)):
             return [*worker_ids]
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
@@ -210,7 +210,7 @@ class Ranks:
         """Prepare for a loop of this kind, and track the variables of its ranks."""
         has_ranks = kind.driver is Driver.PREPARED_LOADER
         self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
-        self.sharded.begin_loop(kind.world_size if has_ranks else 0)
+        self.sharded.begin_loop(has_ranks=has_ranks)
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
@@ -458,7 +458,7 @@ class Ranks:
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.size):
+        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.are_called):
             self._stop()
         if any(reasons_to_end):
             self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, reasons_to_end))}")

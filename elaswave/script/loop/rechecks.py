@@ -145,7 +145,7 @@ class Rechecks:
         """
         loop = self._loop
         ranks = loop.ranks
-        if ranks.repetitions.are_avoided or (loop.collectives.size and loop.script.visible_every):
+        if ranks.repetitions.are_avoided or (loop.collectives.are_called and loop.script.is_batchwise):
             return False
         return not ranks.are_own or (
             self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable

@@ -65,15 +65,15 @@ class ShardedRanks:
         self.feeding_ids: Collection[int] = ()
         self.interruption: Interruption | None = None
         self.is_script_ahead = False
-        self._size = 0
+        self._has_ranks = False  # the present or last loop is over a prepared loader
         self._point: Point | None = None
         self._place: Place | None = None  # where the job was at `_point`
         self._arriving: Place | None = None  # where the next safe point lies, provided that its step counts
         self._behind_step: tuple[Step, Capture] | None = None
         self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
 
-    def begin_loop(self, size: int) -> None:
-        self._size = size
+    def begin_loop(self, *, has_ranks: bool) -> None:
+        self._has_ranks = has_ranks
         if self.size:
             self._loop.gradients.is_determinism_checked = False
 
@@ -86,7 +86,8 @@ class ShardedRanks:
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        return self._size if not loop.engine.computes_alone and self._size > 1 and loop.replay.is_recorded else 0
+        size = loop.kind.world_size if self._has_ranks else 0
+        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:

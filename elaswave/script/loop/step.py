@@ -209,7 +209,7 @@ class Step(SharedBatches):
         sums = loop.gradients.open()
         self.passes += 1
         self.whole = False
-        loop.script.begin_pass(loop.collectives.row_size)
+        loop.script.begin_pass(loop.row_size)
         loop.ranks.batch_changes.begin_pass()
         loop.ranks.repetitions.begin_pass(self.number)
         loop.assignment.begin(len(self.batches))
@@ -330,7 +330,7 @@ class Step(SharedBatches):
         """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
         loop = self._loop
         size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
-        loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.size)
+        loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.round_size)
 
     def _load_filler(self, number: int) -> Any:
         """Load a batch that only fills the last round. As under torchrun, it is an early batch of the epoch.

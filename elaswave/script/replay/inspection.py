@@ -393,7 +393,7 @@ class Inspector:
         place = stack.asking_place()
         if skipped.positions or not stack.is_plain_for(place):
             _move_counters(skipped, by_rest=has_own_start)
-        elif not loop.script.visible_every and enumerate in self._wrappers_at(place):
+        elif not loop.script.is_batchwise and enumerate in self._wrappers_at(place):
             for wrapper in stack.running_wrappers(Steps, _is_running_steps):
                 if type(wrapper) is enumerate and (count := counters.count_of(wrapper)) is not None:
                     count.value += num_steps

@@ -278,8 +278,9 @@ class ReplayedSteps:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
+        stride = loop.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
         try:
-            for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
+            for number in range(0, len(step.batches), stride):
                 loop.assignment.current = number
                 loop.status.open_batch = number
                 loop.once.begin_stand_in()

@@ -41,9 +41,7 @@ class Script:
     Attributes:
         is_explicit: no frame of the script is read.
         loader: the loader of the present loop.
-        visible_every: a script that gets a step's batches one by one sees only one in each row of this many batches, as
-            many as all workers had at the start: so it counts the same on each worker, also when others are lost. 0: it
-            sees all.
+        is_batchwise: the script is in a loop that gets a step's batches one by one, from a prepared loader.
         shown_rows: numbers of the rows of which the script has seen a batch in this step.
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
     """
@@ -67,11 +65,11 @@ class Script:
         # Rank 1 gives the warnings, as the main worker can't tell which changes are its alone.
         self.main_values = MainValues(self._roots, self._kept_ids, tells=recorder.identity.get("rank") == 1)
         self.own_values = OwnValues(self._roots, self._kept_ids, lambda: self._held_by_framework)
-        self.visible_every = 0
+        self.is_batchwise = False
         self.shown_rows = set[int]()
         self.moved_iterators = dict[int, str]()
         self._repeated_batches = set[int]()  # batches that the script has seen in this pass, and that come again
-        self._row_size = 1  # like `visible_every`, but for a loop that gets all batches of a step
+        self._row_size = 1  # see `begin_pass`
         self._before_pass: Undo | None = None
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
@@ -157,8 +155,8 @@ class Script:
         layers = self._kept.tree.named_modules() if self._kept.takes_sharded else ()
         left_out = self._kept_ids() | {id(layer._parameters) for _, layer in layers}
         # Between two batches that a script gets one by one, a scheduler may set a rate, and that rate stays.
-        undo = Undo(self._undone_roots(), left_out, has_training_state=is_of_step or not self.visible_every)
-        if self.visible_every:
+        undo = Undo(self._undone_roots(), left_out, has_training_state=is_of_step or not self.is_batchwise)
+        if self.is_batchwise:
             undo.note_iterators()
         return undo
 
@@ -180,15 +178,15 @@ class Script:
         That is so for a batch that is computed again, or where the script is to count only one batch of each row, a
         group of consecutive batches. This marks the batch's row as shown.
         """
-        row = number // (self.visible_every or self._row_size)
+        row = number // self._row_size
         was_shown = row in self.shown_rows
         self.shown_rows.add(row)
-        return was_shown if self.visible_every or self._row_size > 1 else number in self._repeated_batches
+        return was_shown if self.is_batchwise or self._row_size > 1 else number in self._repeated_batches
 
     def begin_pass(self, row_size: int) -> None:
         """Start a pass over a step's batches, of which the script has seen none yet.
 
-        `row_size`: of so many batches in a row, which share the results of collectives, the script sees one.
+        `row_size`: of so many batches in a row, the script sees one; see `Loop.row_size`.
         """
         self.main_values.begin_step()
         self.changes.resumed_arrays.clear()
@@ -217,7 +215,7 @@ class Script:
             return
         self._before_batch = None
         self._show_anew(row_size)
-        if self.visible_every:
+        if self.is_batchwise:
             self._before_iteration = self._before_pass
         else:
             self._put_back(self._before_pass)
@@ -236,7 +234,7 @@ class Script:
         from one such middle to the next. For a step's first batch, it reaches from the top of the body to
         `end_iteration`.
         """
-        if is_first_batch and self.visible_every:
+        if is_first_batch and self.is_batchwise:
             self._before_iteration = self._snapshot()
         else:
             self._before_batch = self._snapshot()

@@ -69,5 +69,5 @@ def test_the_first_epoch_of_accelerate_knows_how_many_workers_the_script_expects
         for batch in loader:
             accelerator.backward(model(**batch)["loss"])
             optimizer.step()
-            seen.add((loop_of(job).engine.computes_alone, loop_of(job).script.visible_every))
-    assert seen == {(True, launched.initial_workers())}
+            seen.add((loop_of(job).engine.computes_alone, loop_of(job).script.is_batchwise, loop_of(job).row_size))
+    assert seen == {(True, True, launched.initial_workers())}

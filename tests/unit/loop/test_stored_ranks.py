@@ -24,7 +24,7 @@ def warnings_of(monkeypatch, values=(0, 1), call="dist.all_gather", may_fall_bac
             workers=SimpleNamespace(is_first=not rank),
         )
         workers.append(BatchCollectives(loop))
-        workers[-1].size = len(values)
+        workers[-1].round_size = len(values)
         workers[-1].note_script_call(f"{call} at gather.py:1")
     for _ in range(2):
         reports = [worker.report() for worker in workers]

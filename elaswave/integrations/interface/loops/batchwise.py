@@ -258,7 +258,7 @@ class BatchwiseTraining:
         loader = self.reading.for_job(of_script)
         loop = loop_for_kept_models(job)
         epoch = self.position.begin_epoch(loader, skipped)
-        loop.script.visible_every = workers
+        loop.script.is_batchwise = True
         loop.script.note_held(self.held)
         self.held = []
         loop.may_run_ahead = False  # the script's own loop can't go back by a step
@@ -304,7 +304,7 @@ class BatchwiseTraining:
             self.loader_epochs.end_training()
             self.is_training = False
             self.is_step_complete = True
-            loop.script.visible_every = 0
+            loop.script.is_batchwise = False
 
     def _stand_in(self, loader: DataLoader) -> Iterator[Any]:
         """Yield one batch without effect to a loop that has no steps left, so that the loop's body runs once.
