@@ -29,19 +29,17 @@ class Endings:
             self._loop.saver.settle(self._loop.workers.group)
             self._loop.workers.group.barrier()  # no worker exits before all have written, as its exit ends the others
 
-    def save_and_end(self, why: str, *, as_at_stop: bool = True) -> NoReturn:
-        """Save the state and raise LaunchError, as the members are too few and wait no longer. Collective.
+    def stop_with_error(self, why: str) -> NoReturn:
+        """Save as at a stop, also in the script's own way, and raise LaunchError. Collective.
 
-        With `as_at_stop`, the script's own way to save is used, too.
+        The script must be between two steps, with complete groups; elsewhere, use `LoopEngine.save_and_end`.
         """
         engine = self._engine
-        if as_at_stop:
-            self._loop.waiting.end()
-            engine.save()
-        if as_at_stop and engine.save_together is not None and not engine.has_vacancy:
-            self._loop.workers.agree()  # no worker exits before all have saved, as its exit ends the others
-        else:
+        engine.save()
+        if engine.save_together is None:
             self.save_before_end()
+        else:
+            self._loop.workers.agree()  # no worker exits before all have saved, as its exit ends the others
         raise error_after_saving(self._member, why, advice=engine.stop_advice or "")
 
     def save_stranded(self) -> LaunchError:

@@ -557,11 +557,12 @@ class ShardedEngine(LoopEngine):
     def must_wait_for_workers(self) -> bool:
         return self.vacancy.must_wait() or self.headroom.must_wait()
 
-    def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
+    def save_and_restart(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
         self.endings.save_and_restart(why, num_coming, needs_all=needs_all)
 
-    def save_and_end(self, why: str) -> NoReturn:
-        self.endings.save_and_end(why, as_at_stop=False)
+    def save_before_end(self) -> str:
+        self.endings.save_before_end()
+        return ""  # a committed snapshot lacks nothing
 
     # -- workers join and leave --------------------------------------------------------------------------------
 

@@ -134,5 +134,6 @@ class Headroom:
             return False
         reason = f"the larger shards of {counted(len(self._loop.workers.ids), 'worker')} would not fit in device memory"
         if why_over := self._loop.waiting.review_between_steps(reason).why_over:
-            self._engine.endings.save_and_end(f"{reason}, and {why_over}")
+            self._loop.waiting.end()
+            self._engine.endings.stop_with_error(f"{reason}, and {why_over}")
         return True

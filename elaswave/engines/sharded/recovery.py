@@ -248,7 +248,8 @@ class Recovery:
         why = f"{vacancy.reason} outside of the script's steps"
         if all(report["awaits_new"] for report in reports):
             engine.endings.save_and_restart(why)
-        engine.endings.save_and_end(f"{why}, and no replacement is coming")
+        loop.waiting.end()
+        engine.save_and_end(f"{why}, and no replacement is coming")
 
     def _begin_with_complete_groups(self) -> NoReturn:
         """Handle an incomplete group before the first snapshot: await a new worker, or let that group leave.

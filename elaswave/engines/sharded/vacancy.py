@@ -136,9 +136,9 @@ class Vacancy:
 
     def _give_up(self, why: str, *, can_shrink: bool) -> NoReturn:
         """Stop waiting for a replacement: let incomplete groups leave if the job `can_shrink`, else save and end."""
-        if not can_shrink:
-            self._engine.endings.save_and_end(why)
         self._loop.waiting.end()
+        if not can_shrink:
+            self._engine.save_and_end(why)
         if self._loop.workers.is_first:
             worker_log.warning(f"{why}. The job goes on with its whole groups")
         self.leave()

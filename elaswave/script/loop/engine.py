@@ -335,7 +335,7 @@ class LoopEngine(Engine):
         """
         return nullcontext()
 
-    def restart_from_snapshot(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
+    def save_and_restart(self, why: str, num_coming: int, *, needs_all: bool) -> NoReturn:
         """Save the last step, and restart all workers from it; all members call this.
 
         The restart includes `num_coming` replacements that are no members yet. `needs_all`: the script can't go on with
@@ -344,7 +344,12 @@ class LoopEngine(Engine):
         raise NotImplementedError
 
     def save_and_end(self, why: str) -> NoReturn:
-        """Save the last step and raise LaunchError, as the script needs a missing rank; all members call this."""
+        """Save the last step and raise LaunchError, as the job can't go on without a missing worker. Collective."""
+        caveat = self.save_before_end()
+        raise error_after_saving(self.member, why, caveat=caveat)
+
+    def save_before_end(self) -> str:
+        """Write the last step, and return what its checkpoint lacks, as a clause of a message. Collective."""
         loop = self.loop
         caveat = loop.late_refusal.close_open_step() or loop.ranks.lost_changes
         loop.ranks.is_waiting = bool(loop.ranks.size)  # so that the checkpoint has the values of the safe point
@@ -352,7 +357,7 @@ class LoopEngine(Engine):
             loop.late_refusal.write_checkpoint()
         with suppress(PeerLost):
             loop.workers.group.barrier()  # wait for the checkpoint, as the first worker to exit ends the others
-        raise error_after_saving(self.member, why, caveat=caveat)
+        return caveat
 
     def carried_groups(self) -> list[Group]:
         """Return the groups for which the collective backend forms process groups."""

@@ -174,7 +174,7 @@ class MainRestart:
         if loop.is_main and not is_coming:
             successor.request_successor()
         why = OUTSIDE_OF_STEPS if is_coming else NO_SUCCESSOR
-        loop.engine.restart_from_snapshot(why, loop.member.restart.agree_on_coming(group), needs_all=False)
+        loop.engine.save_and_restart(why, loop.member.restart.agree_on_coming(group), needs_all=False)
 
 
 def _error_of(loop: "Loop", caveat: str) -> LaunchError:

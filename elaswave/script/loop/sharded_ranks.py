@@ -6,7 +6,7 @@ Where the script can't be set back to that point, all workers restart from it.
 """
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import PendingRead
 from elaswave.base.log import worker_log
@@ -283,10 +283,14 @@ class ShardedRanks:
 
         Collective, when the survivors have their last snapshot. `reports` has the `interruption` of each.
         """
-        for step, why in filter(None, reports):
-            if step > self._loop.member.step:
-                self._loop.script.return_to_step()
-                self._restart_or_end(UNREPEATABLE.format(step=step, why=why))
+        loop = self._loop
+        for step, why_unrepeatable in filter(None, reports):
+            if step > loop.member.step:
+                loop.script.return_to_step()
+                why = UNREPEATABLE.format(step=step, why=why_unrepeatable)
+                if (num_coming := self._num_coming()) is None:
+                    loop.engine.save_and_end(f"{why}; and no replacement is coming")
+                loop.engine.save_and_restart(why, num_coming, needs_all=True)
 
     def before_collective(self) -> None:
         """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
@@ -301,7 +305,7 @@ class ShardedRanks:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
         if can_restart and (num_coming := self._num_coming()) is not None:
-            loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
+            loop.engine.save_and_restart(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
 
     def begin_step(self) -> None:
         """Record whether the step has a worker for each rank.
@@ -311,12 +315,6 @@ class ShardedRanks:
         self.had_all = self.are_complete
         if self.are_awaited and (obstacle := self._loop.ranks.why_unshrinkable) is not None:
             self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {obstacle}")
-
-    def _restart_or_end(self, why: str) -> NoReturn:
-        """Save the last step and restart all workers from it, or raise LaunchError if not all ranks can restart."""
-        if (num_coming := self._num_coming()) is None:
-            self._loop.engine.save_and_end(f"{why}; and no replacement is coming")
-        self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)
 
     def _num_coming(self) -> int | None:
         """Return the number of replacements that are no members yet. Collective.
