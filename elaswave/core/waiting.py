@@ -173,6 +173,12 @@ def poll_views(member: "Member") -> None:
         member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
 
 
+def poll_peers(member: "Member") -> None:
+    """Wait a moment for messages, without being taken for hung. Raises PeerLost."""
+    show_progress(member)
+    member.mesh.poll(POLL_S)
+
+
 def show_progress(member: "Member") -> None:
     """Report progress to the agent and the peers, so that a member that waits isn't taken for hung."""
     if not member.has_finished:

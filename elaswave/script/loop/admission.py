@@ -18,11 +18,11 @@ from elaswave.config import Denormals
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
+from elaswave.core.waiting import poll_peers
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
 from elaswave.links import tree
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
-from elaswave.script.loop.succession import wait_a_moment
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.state import states
 
@@ -125,7 +125,7 @@ class Admission:
         The survivors call this again and again while they wait for those ranks.
         """
         if not self._welcome_within(limit_s):
-            wait_a_moment(self._loop)
+            poll_peers(self._member)
 
     def _welcome_within(self, limit_s: float) -> bool:
         """Meet the new members if all are ready within the limit, and return whether they were. Collective."""

@@ -11,6 +11,7 @@ from elaswave.core.ending import exit_status, note_finished
 from elaswave.core.joining import take_rank
 from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
+from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
@@ -21,7 +22,7 @@ from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.status import Stage
-from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.loop.succession import leader
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import Changes
@@ -334,9 +335,9 @@ class Boundaries:
             main_restart.between_steps(self._loop)
             if self._loop.is_main:
                 leader.invite(self._loop)
-            wait_a_moment(self._loop)
+            poll_peers(self._member)
         elif engine.must_wait_for_workers() or self._awaits_ranks():
-            wait_a_moment(self._loop)
+            poll_peers(self._member)
         elif self._had_news:
             return engine.agree()
         else:

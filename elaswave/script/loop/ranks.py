@@ -14,7 +14,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
-from elaswave.core.waiting import wait_alone
+from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.batch_changes import BatchChanges
@@ -26,7 +26,7 @@ from elaswave.script.loop.repetitions import Repetitions
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step_copies import StepCopies
-from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.loop.succession import leader
 from elaswave.script.loop.takeover import Takeover
 from elaswave.script.replay.rank_catch_up import RankCatchUp
 from elaswave.script.variables.own_values import Capture
@@ -384,7 +384,7 @@ class Ranks:
             with loop.replay.unrecorded():
                 while self.missing:
                     try:
-                        self._wait_a_moment(is_in_collective=is_in_collective)
+                        self._wait_one_round(is_in_collective=is_in_collective)
                     except PeerLost:
                         loop.workers.recover()
         finally:
@@ -420,9 +420,9 @@ class Ranks:
         loop = self._loop
         if main_tasks.awaits_successor(loop) and loop.is_main:
             leader.invite(loop)
-        wait_a_moment(loop)
+        poll_peers(loop.member)
 
-    def _wait_a_moment(self, *, is_in_collective: bool) -> None:
+    def _wait_one_round(self, *, is_in_collective: bool) -> None:
         """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll."""
         loop = self._loop
         member = loop.member

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base.log import Notices, worker_log
-from elaswave.core.waiting import show_progress, wait_alone
+from elaswave.core.waiting import POLL_S, poll_peers, wait_alone
 from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
@@ -26,7 +26,6 @@ from elaswave.script.loop.handover import Answer, Handover, Point, Request, Succ
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-POLL_S = 0.02
 WAITING = (
     "the others wait for a new main worker to run the script from its first line, as it asks `is_main` before its "
     "first batch; see docs/new_workers.md#the-main-worker"
@@ -141,7 +140,7 @@ class Leader:
 
         def pause() -> None:
             try:
-                wait_a_moment(loop)
+                poll_peers(member)
             except PeerLost:
                 if not member.has_finished:
                     loop.workers.recover()
@@ -160,12 +159,6 @@ def _can_hand_over(loop: "Loop") -> bool:
     gets_device = view.member(view.successor.replaces) is None or loop.engine.has_whole_state
     is_repeatable = loop.member.has_finished or (loop.engine.computes_alone and gets_device)
     return is_repeatable and loop.replay.is_recorded and not loop.engine.ends_unsharded
-
-
-def wait_a_moment(loop: "Loop") -> None:
-    """Wait briefly for messages, without being taken for hung. Raises PeerLost."""
-    show_progress(loop.member)
-    loop.member.mesh.poll(POLL_S)
 
 
 def _state_of(loop: "Loop") -> dict[str, Any]:
