@@ -147,7 +147,7 @@ def in_training(
         recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
         if recorded and len(recorded) < ranks.size:
             ranks.follow_journal(None)
-        if ranks.catch_up.is_for_real:
+        if ranks.catch_up.is_past_safe_point:
             recorded = ranks.catch_up.take_result(call, value)
         replay.resume()
         return recorded and dict(recorded)

@@ -168,12 +168,12 @@ class World:
     def is_repeating(self) -> bool:
         """Whether this process runs lines whose results don't count, as a standby and a replay do."""
         loop = self.loop
-        return self._role.is_sandboxed or (loop is not None and loop.is_catching_up and not loop.replay.is_for_real)
+        return self._role.is_sandboxed or (loop is not None and loop.is_catching_up and not loop.replay.is_live)
 
     @property
     def is_replacing(self) -> bool:
         """Whether this process does a failed rank's work on its way to the survivors, who may be further on."""
-        return (loop := self.loop) is not None and loop.replay.is_for_real
+        return (loop := self.loop) is not None and loop.replay.is_live
 
     @property
     def divides_early_work(self) -> bool:
@@ -393,7 +393,7 @@ class World:
         """
         if is_main:
             return 0
-        if (loop := self.loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_for_real):
+        if (loop := self.loop) is not None and loop.ranks.are_several and (loop.ranks.own or loop.replay.is_live):
             return loop.ranks.own
         if loop is not None and loop.assignment.partners > 1:
             return model_parallel.index_of(loop) or 1

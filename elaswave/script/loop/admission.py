@@ -24,6 +24,7 @@ from elaswave.links import tree
 from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS
+from elaswave.script.replay.rank_catch_up import AWAITED_STAGES, FETCHING_STAGES
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -44,8 +45,7 @@ class MemberProgress(NamedTuple):
     has_job_begun: bool
     is_recovering: bool  # the member has not completed its recovery from a failure
     waits_for_ranks: bool
-    is_announced: bool
-    wants_values: bool
+    catch_up_stage: int  # a `CatchUpStage`
 
 
 class Admission:
@@ -252,8 +252,7 @@ class Admission:
             self._member.has_committed_step,
             not self._member.views.is_recovered,
             ranks.is_waiting,
-            ranks.catch_up.is_announced,
-            ranks.catch_up.wants_values,
+            ranks.catch_up.stage,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
@@ -265,12 +264,12 @@ class Admission:
         if of_source.waits_for_ranks:
             self._meet_replacements(progress)
             return
-        was_announced = ranks.catch_up.is_announced
+        was_awaited = ranks.catch_up.stage in AWAITED_STAGES
         ranks.catch_up.abandon()
         up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
         has_all_lines = replay.journal.position >= of_source.journal_lines
-        if not self._workers.has_state and has_all_lines and world.rank not in joining and not was_announced:
+        if not self._workers.has_state and has_all_lines and world.rank not in joining and not was_awaited:
             raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
         if joining:
             self.lacks_values |= of_source.is_recovering and world.rank in joining
@@ -292,9 +291,9 @@ class Admission:
         peers = [peer for peer in self._new_members() if world.members[peer] in wanted]
         if world.rank in peers:
             catch_up.note_announcement(*announcement)
-        if not all(progress[peer].is_announced for peer in peers):
+        if not all(progress[peer].catch_up_stage in AWAITED_STAGES for peer in peers):
             return
-        if at_safe_point := [peer for peer in peers if progress[peer].wants_values]:
+        if at_safe_point := [peer for peer in peers if progress[peer].catch_up_stage in FETCHING_STAGES]:
             self._lend_state(at_safe_point)
         elif all(progress[peer].can_join for peer in peers):
             self._admit_replacements(peers, ranks_state)
@@ -338,7 +337,7 @@ class Admission:
         sent = self._pass_rank_values(peers)
         if world.rank in peers:
             with self._loop.replay.unrecorded():
-                self._loop.ranks.catch_up.go_on_for_real(*sent)
+                self._loop.ranks.catch_up.go_live(*sent)
 
     def _admit_replacements(self, peers: Sequence[int], ranks_state: Sequence[Any]) -> None:
         """Give the present state to replacements that have come to where the survivors wait, and make them active."""

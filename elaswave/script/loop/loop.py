@@ -513,8 +513,8 @@ class Loop:
             self.is_catching_up or self.status.is_silent or self.member.has_finished
         )
         takes_over_later = is_main and self.member.has_finished
-        is_for_real = is_training or takes_over_later or self.replay.is_for_real
-        return self.script.note_answer(is_main) if is_for_real else is_main
+        answer_counts = is_training or takes_over_later or self.replay.is_live
+        return self.script.note_answer(is_main) if answer_counts else is_main
 
     # -- used while the script computes ------------------------------------------------------------------------
 

@@ -122,7 +122,7 @@ class MainTasks:
             return not loop.status.is_computing
         if main_restart.is_due(loop) and not self._is_standing_in:
             return False
-        if loop.ranks.catch_up.is_for_real:
+        if loop.ranks.catch_up.is_past_safe_point:
             return loop.ranks.own == 0
         if loop.ranks.awaits_main and not loop.member.has_finished:
             return False
@@ -343,7 +343,7 @@ class MainTasks:
         if not successor.setup.has_skipped or successor.setup.is_running:
             return
         member = loop.member
-        is_first_rank = loop.is_main or (loop.ranks.catch_up.is_for_real and loop.ranks.own == 0)
+        is_first_rank = loop.is_main or (loop.ranks.catch_up.is_past_safe_point and loop.ranks.own == 0)
         if self.is_main_in(loop):
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)

@@ -56,9 +56,9 @@ class Newcomer:
         return self._member.device
 
     @property
-    def is_for_real(self) -> bool:
+    def is_past_safe_point(self) -> bool:
         """Whether this replacement has passed its rank's safe point, and runs the script with the true values."""
-        return self._loop.ranks.catch_up.is_for_real
+        return self._loop.ranks.catch_up.is_past_safe_point
 
     def wait(self, *, can_join: bool) -> None:
         """Do the next thing that brings this process further lines of the journal, or the state.

@@ -9,7 +9,7 @@ the results of their collectives from their log.
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
-from enum import Enum, auto
+from enum import IntEnum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
@@ -50,26 +50,28 @@ STARTS_OVER = "{paths} starts over: only rank {rank} had it, and it is too large
 LEFT_OUT = "the new rank {rank} ends step {step} without its {paths}, which are too large to be copied"
 
 
-class Progress(Enum):
-    """How far a rank's replacement has come."""
+class CatchUpStage(IntEnum):
+    """How far a rank's replacement has come. It tells the survivors at each meeting."""
 
-    NOT_AWAITED = auto()
-    ANNOUNCED = auto()  # the others wait for this process, and it knows their events
-    FOR_REAL = auto()  # it has passed the safe point, and has not joined yet
+    NOT_AWAITED = auto()  # also in every worker that is no replacement
+    REPLAYING = auto()  # the others wait for this process, and it knows their events
+    AT_SAFE_POINT = auto()  # it waits for the weights and its rank's variables
+    LIVE = auto()  # it has them, and runs the script with real effects, but has not joined yet
+    BEFORE_EVALUATION = auto()  # it is live, and waits for the survivors' state once more
     BEFORE_PASS = auto()  # it has joined, and has still to begin the pass in which the others wait
 
 
-class RankCatchUp:
-    """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait.
+AWAITED_STAGES = (CatchUpStage.REPLAYING, CatchUpStage.AT_SAFE_POINT, CatchUpStage.LIVE, CatchUpStage.BEFORE_EVALUATION)
+FETCHING_STAGES = (CatchUpStage.AT_SAFE_POINT, CatchUpStage.BEFORE_EVALUATION)
+LIVE_STAGES = (CatchUpStage.LIVE, CatchUpStage.BEFORE_EVALUATION)
 
-    Attributes:
-        wants_values: this process is at the safe point.
-    """
+
+class RankCatchUp:
+    """Brings a rank's replacement from its replay, by way of the safe point, to the place where the survivors wait."""
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._progress = Progress.NOT_AWAITED
-        self.wants_values = False
+        self.stage = CatchUpStage.NOT_AWAITED
         self._point: SafePoint | None = None
         self._package: Mapping[str, Any] = {}
         self._has_passed_update = False
@@ -108,14 +110,9 @@ class RankCatchUp:
     # -- the side of the replacement ---------------------------------------------------------------------------
 
     @property
-    def is_announced(self) -> bool:
-        """Whether the survivors have told this replacement that they wait for it, and it has not joined yet."""
-        return self._progress in (Progress.ANNOUNCED, Progress.FOR_REAL)
-
-    @property
-    def is_for_real(self) -> bool:
+    def is_past_safe_point(self) -> bool:
         """Whether this replacement runs the script with true values and real effects, but has not joined yet."""
-        return self._progress is Progress.FOR_REAL
+        return self.stage in LIVE_STAGES
 
     @property
     def _step(self) -> int:
@@ -124,8 +121,8 @@ class RankCatchUp:
 
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
         """Take the safe point and the events that the first survivor's `announcement` has returned, only once."""
-        if not self.is_announced:
-            self._progress = Progress.ANNOUNCED
+        if self.stage not in AWAITED_STAGES:
+            self.stage = CatchUpStage.REPLAYING
             self._point = None if point is None else SafePoint(*point)
             if events:
                 self._loop.replay.follow_unfinished(events)
@@ -135,8 +132,7 @@ class RankCatchUp:
 
         In the second case it replays their steps like any new worker.
         """
-        self._progress = Progress.NOT_AWAITED
-        self.wants_values = False
+        self.stage = CatchUpStage.NOT_AWAITED
         self._point = None
         self._loop.ranks.step_copies.end_use()
 
@@ -147,16 +143,16 @@ class RankCatchUp:
         """
         loop = self._loop
         point = self._point
-        if point is None or self.is_for_real or (point.meeting, *point.place) != (meeting, *loop.replay.place):
+        if point is None or self.is_past_safe_point or (point.meeting, *point.place) != (meeting, *loop.replay.place):
             return
-        self._fetch_values()
+        self._fetch_values(CatchUpStage.AT_SAFE_POINT)
 
-    def _fetch_values(self) -> None:
-        """Pause the replay, and meet the survivors until they have sent the weights and this rank's variables."""
+    def _fetch_values(self, stage: CatchUpStage) -> None:
+        """Pause the replay, and stay at this stage until the survivors have sent the weights and variables."""
         replay = self._loop.replay
         replay.pause()
-        self.wants_values = True
-        while self.wants_values:
+        self.stage = stage
+        while self.stage is stage:
             replay.meet_others()
 
     def before_evaluation(self) -> None:
@@ -164,10 +160,10 @@ class RankCatchUp:
 
         The evaluation may use what the script has updated once more since the safe point, such as averaged weights.
         """
-        if self.is_for_real and not self._has_evaluated:
+        if self.is_past_safe_point and not self._has_evaluated:
             self._has_evaluated = True
             if self._loop.is_in_step:
-                self._fetch_values()
+                self._fetch_values(CatchUpStage.BEFORE_EVALUATION)
                 self._loop.replay.resume()
 
     def take_result(self, call: str, value: Any) -> Any:
@@ -199,7 +195,7 @@ class RankCatchUp:
         The script is at a collective, to which it gives the `operand`, or ends its training.
         """
         replay = self._loop.replay
-        if replay.peek(takes_pending=True) is None or not (self.is_announced and replay.is_at_pending):
+        if replay.peek(takes_pending=True) is None or not (self.stage in AWAITED_STAGES and replay.is_at_pending):
             return False
         replay.pause()
         self._operand = operand
@@ -221,9 +217,9 @@ class RankCatchUp:
             paths.update(dict(takewhile(lambda pair: not has_variables_of_script(pair[1]), running_frames())))
         if (stored := package["values"].get(loop.ranks.own)) is not None:
             paths.update(values_of(as_bytes(stored)).paths)
-        return paths | {*(loop.ranks.snapshots.capture().paths if self.is_for_real else ())}
+        return paths | {*(loop.ranks.snapshots.capture().paths if self.is_past_safe_point else ())}
 
-    def go_on_for_real(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
+    def go_live(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Take this rank's variables and gradients at the safe point, and leave the write sandbox.
 
         `package` comes from the survivors' `RankSnapshots.for_replacements`, and `place` from `place_of_wait`.
@@ -231,8 +227,8 @@ class RankCatchUp:
         The kept objects have their state already. Behind the safe point, a further call only sets the weights back.
         """
         loop = self._loop
-        self.wants_values = False
-        if self.is_for_real:
+        if self.stage is CatchUpStage.BEFORE_EVALUATION:
+            self.stage = CatchUpStage.LIVE
             loop.ranks.step_copies.set_weights_back()
             return
         self._package = package
@@ -243,7 +239,7 @@ class RankCatchUp:
         self._take_gradients(place)
         self._take_values(package)
         loop.ranks.snapshots.schedules.restore(package["schedules"])
-        self._progress = Progress.FOR_REAL
+        self.stage = CatchUpStage.LIVE
         loop.replay.numbers.give(None)
         write_sandbox.end()
         if loop.ranks.own == 0 and successor.is_successor():
@@ -289,7 +285,7 @@ class RankCatchUp:
         The script may have computed them from the gradients since the safe point, and the survivors had the true ones.
         """
         loop = self._loop
-        if not self.is_for_real or self._has_passed_update or not loop.is_in_step:
+        if not self.is_past_safe_point or self._has_passed_update or not loop.is_in_step:
             return
         self._has_passed_update = True
         if loop.ranks.step_copies.are_in_use and not self._package["is_shared_proven"]:
@@ -326,10 +322,10 @@ class RankCatchUp:
     def note_joined(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Finish the catch-up once this process has joined: take the survivors' snapshots, gradients and logs.
 
-        The arguments are as for `go_on_for_real`.
+        The arguments are as for `go_live`.
         """
         loop = self._loop
-        if not self.is_for_real:
+        if not self.is_past_safe_point:
             self._take_values(package)
         elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
             self._name_unlike(package)
@@ -344,12 +340,12 @@ class RankCatchUp:
         self._package = {}
         self.abandon()
         if place["is_in_pass"]:
-            self._progress = Progress.BEFORE_PASS
+            self.stage = CatchUpStage.BEFORE_PASS
 
     def enter_awaited_step(self) -> bool:
         """Return whether the others wait within the next step, so that this replacement begins it without a meeting."""
-        if is_awaited := self._progress is Progress.BEFORE_PASS:
-            self._progress = Progress.NOT_AWAITED
+        if is_awaited := self.stage is CatchUpStage.BEFORE_PASS:
+            self.stage = CatchUpStage.NOT_AWAITED
         return is_awaited
 
 

@@ -83,7 +83,7 @@ class Follower(Protocol):
     def device(self) -> torch.device: ...
 
     @property
-    def is_for_real(self) -> bool: ...
+    def is_past_safe_point(self) -> bool: ...
 
     def wait(self, *, can_join: bool) -> None: ...
 
@@ -95,7 +95,8 @@ class Replay:
 
     Attributes:
         is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
-        has_replayed: this process has run code of the script without the state.
+        has_replayed: this process has repeated code that had its effects elsewhere, and has not ended that replay.
+            It may have the state meanwhile, as in a resumed run.
         was_resumed: this worker has read the checkpoint that its training resumes from, or has got all of it.
         is_resuming: this worker replays the steps before that checkpoint, or has not committed a step since.
         has_inherited: the journal has lines of the run that wrote the checkpoint.
@@ -178,9 +179,9 @@ class Replay:
         return self.is_on and not self.is_skipping and not self._is_off
 
     @property
-    def is_for_real(self) -> bool:
+    def is_live(self) -> bool:
         """Whether the script has the true values, and its effects count, although this process has not joined."""
-        return self._as_successor.is_main or (self._workers is not None and self._newcomer.is_for_real)
+        return self._as_successor.is_main or (self._workers is not None and self._newcomer.is_past_safe_point)
 
     # -- between the job's code and the script's -----------------------------------------------------------------
 
@@ -195,7 +196,7 @@ class Replay:
         In a replay, first wait until the others have come to the end of that code.
         """
         event = self.peek(takes_pending=True) if self.is_on else None
-        is_repeated = event is not None and not self.is_for_real
+        is_repeated = event is not None and not self.is_live
         self.numbers.give(event.noted if event is not None and is_repeated else None)
         if is_repeated:
             self.repeat_code()

@@ -295,7 +295,7 @@ class ReplayedSteps:
         Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients.
         """
         self._loop.ranks.catch_up.before_update()
-        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_for_real:
+        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_past_safe_point:
             self._stepped_optimizers.add(id(optimizer))
             if not shortcuts.give_zero_moments(optimizer):
                 return

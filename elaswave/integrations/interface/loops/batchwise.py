@@ -522,7 +522,7 @@ class BatchwiseTraining:
             return computed
         loop = loop_of(self.job)
         call_site = str([(code.co_qualname, line) for code, line in place_in_script()[:1]])
-        if loop.ranks.catch_up.is_for_real:
+        if loop.ranks.catch_up.is_past_safe_point:
             return loop.ranks.catch_up.take_norm(call_site, computed)
         if not loop.replay.is_on:
             loop.ranks.snapshots.note_norm(call_site, computed)

@@ -73,7 +73,7 @@ def _stage_in(loop: Loop) -> Stage | None:
         return None
     if stage is Stage.SHARDED and world.place is Place.BATCH:
         return None
-    if replay.is_following and not replay.is_for_real:
+    if replay.is_following and not replay.is_live:
         return stage if exchange.were_others_divided(loop) else None
     return stage if stage is Stage.REAL_RANKS or len(loop.workers.ids) == launched.initial_workers() else None
 
