@@ -27,7 +27,7 @@ ANSWER_S = 20.0  # storage that is slower isn't judged
 SEEN_S = 40.0  # for a small file to reach the next node
 
 
-class Place(NamedTuple):
+class TrialFolder(NamedTuple):
     """A folder that is tried before the first step.
 
     Attributes:
@@ -36,7 +36,7 @@ class Place(NamedTuple):
         marks: where a node leaves a file for the next one; None if the nodes needn't share the folder.
     """
 
-    folder: Path
+    path: Path
     setting: str
     is_needed: bool = False
     marks: Path | None = None
@@ -102,14 +102,14 @@ class FolderTrial:
 
     def __init__(self, member: "Member") -> None:
         self._member = member
-        self._places: dict[Path, Place] = {}
+        self._trial_folders: dict[Path, TrialFolder] = {}
         self._marks: list[Path] = []
         self._closing = threading.Event()
         self._watcher: threading.Thread | None = None
 
-    def add(self, place: Place) -> None:
+    def add(self, trial_folder: TrialFolder) -> None:
         """Add a folder to be tried. Call this before the first step."""
-        self._places[place.folder] = place
+        self._trial_folders[trial_folder.path] = trial_folder
 
     def run(self, group: Group | None, *, writes: bool) -> None:
         """Check that each node can write to the folders, and sees the files of the others.
@@ -123,7 +123,7 @@ class FolderTrial:
         speaks_for_node = nodes.index(node) == own_index
         has_writer = any(does_write for other, does_write in zip(nodes, do_write, strict=True) if other == node)
         has_other_nodes = len({*nodes}) > 1
-        own_findings = self._try_places(has_writer=has_writer, leaves_marks=has_other_nodes) if speaks_for_node else []
+        own_findings = self._try_folders(has_writer=has_writer, leaves_marks=has_other_nodes) if speaks_for_node else []
         rows = chain.from_iterable(_gather(group, own_findings))
         # JSON has turned the named tuples into lists.
         findings = [Finding._make([*row[:-1], Abilities(*row[-1])]) for row in rows]
@@ -148,34 +148,36 @@ class FolderTrial:
     def _host(self) -> str:
         return f"{os.uname().nodename} (rank {self._member.rank})"
 
-    def _all_places(self) -> list[Place]:
+    def _all_folders(self) -> list[TrialFolder]:
         """Return the folders to test before the first step: the added ones, the checkpoints', and the run folder."""
         member = self._member
-        places = [*self._places.values()]
+        trial_folders = [*self._trial_folders.values()]
         if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
-            places.append(Place(folder, "checkpoint.folder", is_needed=True, marks=folder))
+            trial_folders.append(TrialFolder(folder, "checkpoint.folder", is_needed=True, marks=folder))
         if member.run_folder is not None:
             marks = member.run_folder if member.checkpoints.keeps_only_last else None
-            places.append(Place(member.run_folder, "run.folder", marks=marks))
-        return places
+            trial_folders.append(TrialFolder(member.run_folder, "run.folder", marks=marks))
+        return trial_folders
 
-    def _try_places(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
+    def _try_folders(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
         """Test in a thread what this node can do in each folder; return the findings that are ready in `ANSWER_S`.
 
         `has_writer`: a worker of this node has state to save. `leaves_marks`: write a small file there for another node
         to look for.
         """
-        places = self._all_places()
+        trial_folders = self._all_folders()
         findings = list[Finding]()
         whereabouts = self._member.client.node_id, self._host
 
         def try_each() -> None:
             with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
-                for place in places:
-                    abilities = storage.try_folder(place.folder)
-                    mark = self._write_marker_file(place.marks) if leaves_marks else ""
-                    is_needed = place.is_needed and has_writer
-                    findings.append(Finding(*whereabouts, str(place.folder), place.setting, is_needed, mark, abilities))
+                for trial_folder in trial_folders:
+                    abilities = storage.try_folder(trial_folder.path)
+                    mark = self._write_marker_file(trial_folder.marks) if leaves_marks else ""
+                    is_needed = trial_folder.is_needed and has_writer
+                    findings.append(
+                        Finding(*whereabouts, str(trial_folder.path), trial_folder.setting, is_needed, mark, abilities)
+                    )
 
         thread = threading.Thread(target=try_each, name="folder trial", daemon=True)
         thread.start()
@@ -239,9 +241,13 @@ class FolderTrial:
         Nodes may have different paths for one folder. A framework's unsharded checkpoints need no common folder.
         """
         mark = Path(finding.mark)
-        places = self._all_places()
-        paths = [place.marks / mark.name for place in places if place.marks and place.setting == finding.setting]
-        if not finding.is_needed or any(str(place.folder) == finding.folder for place in places):
+        trial_folders = self._all_folders()
+        paths = [
+            trial_folder.marks / mark.name
+            for trial_folder in trial_folders
+            if trial_folder.marks and trial_folder.setting == finding.setting
+        ]
+        if not finding.is_needed or any(str(trial_folder.path) == finding.folder for trial_folder in trial_folders):
             paths.append(mark)
         return any(os.path.exists(path) for path in paths if not folders.is_remote(path))
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from torch import nn
 
 from elaswave.config import Config, Elasticity, ScriptState
-from elaswave.core.folder_trial import Place
+from elaswave.core.folder_trial import TrialFolder
 from elaswave.core.liveness import UNKNOWN_SHARE
 from elaswave.engines.selection import loop_for_kept_models
 from elaswave.errors import ElasWaveError, PeerLost
@@ -334,7 +334,7 @@ class Runtime:
         with suppress(ElasWaveError, OSError):  # if it can't be used, the framework says so
             path = folders.parse_path(folder).absolute()
             records = self._member.ownership.add_framework_folder(path, file_pattern)
-            self._member.folder_trial.add(Place(path, "the folder of checkpoints", has_shards, marks=records))
+            self._member.folder_trial.add(TrialFolder(path, "the folder of checkpoints", has_shards, marks=records))
 
     def confirm_owner(self) -> None:
         """Raise an error if another job has taken a folder. Call this before publishing or deleting a checkpoint."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 
-class Place(NamedTuple):
+class RoundPosition(NamedTuple):
     """The round in which a collective is called, and whether that is before the work of its batch.
 
     With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
@@ -47,7 +47,7 @@ class OpenBatch:
     has_begun: bool = False
     is_cut_short: bool = False
     is_between_rounds: bool = False
-    attempts: dict[Place, Attempt] = field(default_factory=dict)
+    attempts: dict[RoundPosition, Attempt] = field(default_factory=dict)
 
 
 class BatchCollectives:
@@ -72,7 +72,7 @@ class BatchCollectives:
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
         self._stored_ranks = StoredRanks(loop)
         self._batch: OpenBatch | None = None
-        self._knowledge = dict[Place, Knowledge]()
+        self._knowledge = dict[RoundPosition, Knowledge]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
         self._has_guessed_wrong = False  # in any pass
         self._is_repeated = False
@@ -162,7 +162,7 @@ class BatchCollectives:
         self._batch.is_cut_short = self.has_called
         return self.has_called
 
-    def begin_anew(self, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
+    def begin_anew(self, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
         """Forget the calls of this pass, as its batches are computed again.
 
         `knowledge` is what `review` has returned, if a wrong guess is the reason.
@@ -220,7 +220,9 @@ class BatchCollectives:
         if batch is None:
             return None
         name = call.partition(" ")[0]
-        place = Place(-self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun)
+        place = RoundPosition(
+            -self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun
+        )
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
         self._own_round_size = size
         self.has_called |= batch.has_begun
@@ -252,7 +254,7 @@ class BatchCollectives:
         """Whether the present batch is no part of the step, and only fills its last round."""
         return self._batch is not None and self._batch.number not in self._loop.assignment.all_batches
 
-    def _known(self, place: Place) -> Knowledge:
+    def _known(self, place: RoundPosition) -> Knowledge:
         return self._knowledge.get(place, Knowledge())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
@@ -312,7 +314,7 @@ class BatchCollectives:
             return None
         return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
 
-    def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
+    def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
         """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
 
         Returns what is known for a further pass if the batches must be computed again; otherwise None. Collective;
@@ -337,7 +339,7 @@ class BatchCollectives:
         self.round_size = max(self.round_size, size)
         self._are_of_script |= are_of_script
 
-    def _settle_rounds(self) -> dict[Place, Knowledge]:
+    def _settle_rounds(self) -> dict[RoundPosition, Knowledge]:
         """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
         loop = self._loop
         own = {
@@ -347,10 +349,10 @@ class BatchCollectives:
         for of_worker in states.all_gather(loop.workers.group, own, loop.member.device):
             for number, (calls, finished) in of_worker.items():
                 reports[number] = Report([*map(Call._make, calls)], finished)
-        knowledge = dict[Place, Knowledge]()
+        knowledge = dict[RoundPosition, Knowledge]()
         for first in loop.assignment.all_batches[:: self.round_size]:
             of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]
-            knowledge[Place(first // self.round_size)] = after_pass(of_round)
+            knowledge[RoundPosition(first // self.round_size)] = after_pass(of_round)
         return knowledge
 
     # -- members come and go -----------------------------------------------------------------------------------
@@ -383,7 +385,7 @@ class BatchCollectives:
         """Replace the known results of this pass's collectives by those of another worker's `log`."""
         self._knowledge = {}
         for number, precedes_batch, name, values in log:
-            place = Place(number, precedes_batch)
+            place = RoundPosition(number, precedes_batch)
             self._knowledge[place] = self._known(place).with_result(Result(name, values))
 
 

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from elaswave.script.loop.batch_collectives import Place
+from elaswave.script.loop.batch_collectives import RoundPosition
 from elaswave.script.loop.passes import Knowledge
 from elaswave.script.loop.rank_gradients import RankGradients
 from elaswave.script.loop.repetitions import RETAINED_MAX, RetainedGradients
@@ -56,7 +56,7 @@ class PassState:
         num_rounds = math.ceil(self._num_batches / len(loop.workers.ids))
         return num_rounds * sum(parameter.numel() for parameter in sums.parameters) <= RETAINED_MAX
 
-    def begin_anew(self, sums: Sums, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
+    def begin_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
         """Forget all batches that were computed in this pass, so that they are computed again.
 
         `knowledge` has the results of collectives, if a wrong guess is the reason; see `BatchCollectives.begin_anew`.

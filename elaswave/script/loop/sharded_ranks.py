@@ -34,7 +34,7 @@ class Point(NamedTuple):
     rank: int
 
 
-class Place(NamedTuple):
+class StepBoundary(NamedTuple):
     """The loop and step at which the job has left the variables of its ranks, and the workers that it had then."""
 
     loop_index: int
@@ -67,8 +67,8 @@ class ShardedRanks:
         self.is_script_ahead = False
         self._has_ranks = False  # the present or last loop is over a prepared loader
         self._point: Point | None = None
-        self._place: Place | None = None  # where the job was at `_point`
-        self._arriving: Place | None = None  # where the next safe point lies, provided that its step counts
+        self._boundary: StepBoundary | None = None  # where the job was at `_point`
+        self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
         self._behind_step: tuple[Step, Capture] | None = None
         self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
 
@@ -95,14 +95,14 @@ class ShardedRanks:
         return 0 < self.size == len(self._loop.workers.ids)
 
     @property
-    def _here(self) -> Place:
+    def _here(self) -> StepBoundary:
         loop = self._loop
-        return Place(loop.status.index, loop.member.step, loop.workers.ids)
+        return StepBoundary(loop.status.index, loop.member.step, loop.workers.ids)
 
     @property
     def _has_point_of_last_step(self) -> bool:
         """Whether the ranks' variables that this worker holds were left after the last step, and no earlier one."""
-        return self._place is not None and self._place._replace(worker_ids=self._loop.workers.ids) == self._here
+        return self._boundary is not None and self._boundary._replace(worker_ids=self._loop.workers.ids) == self._here
 
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
@@ -149,12 +149,12 @@ class ShardedRanks:
             self._loop.ranks.snapshots.commit()
             self._note_point(arriving)
 
-    def _note_point(self, place: Place) -> None:
+    def _note_point(self, boundary: StepBoundary) -> None:
         """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
         point = self._loop.ranks.snapshots.point
         assert point is not None
-        self._point = Point(point.serial, place.step, place.worker_ids.index(self._loop.workers.own_id))
-        self._place = place
+        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._loop.workers.own_id))
+        self._boundary = boundary
 
     # -- between two steps -------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ class ShardedRanks:
         if not self.size:
             return None
         self._settle()
-        is_due = self.are_complete and self._place != self._here
+        is_due = self.are_complete and self._boundary != self._here
         row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
         return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
 
@@ -263,7 +263,7 @@ class ShardedRanks:
         If it can't, the reason is recorded in `interruption`.
         """
         loop = self._loop
-        if not self.size or self._place != self._here._replace(step=step.number - 1):
+        if not self.size or self._boundary != self._here._replace(step=step.number - 1):
             return True
         undo = loop.script.undo_of_step
         moved = undo.moved_iterators() if undo else {}
@@ -301,7 +301,7 @@ class ShardedRanks:
         if not self.size or loop.is_in_step:
             return
         self._settle()
-        if self._place is not None and self._place.worker_ids == loop.workers.ids:
+        if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
         if can_restart and (num_coming := self._num_coming()) is not None:

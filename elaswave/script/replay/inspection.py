@@ -91,7 +91,7 @@ class Inspector:
         self._may_be_replayed = loop.member.client.fileno() is not None  # without a launcher, only from a checkpoint
         self._budget: Budget | None = None
         self._framework_structure: Callable[[], Structure] = dict
-        self._wrappers: dict[stack.Place, list[type]] = {}
+        self._wrappers: dict[stack.CallSite, list[type]] = {}
         self._last: Inspection | None = None
         self._only_here = Findings([], set())  # changes of the last inspection that not all workers have found
         self._counts_alike = False  # at the last inspection, the loop counters were the same on all workers
@@ -331,7 +331,7 @@ class Inspector:
         structure = {AROUND_NEXT: (stacks.layout, forms_of_operands(stacks.others, present))}
         return structure, [*map(counters.position_of, stacks.counters)]
 
-    def _structure_of_for(self, place: stack.Place) -> Structure:
+    def _structure_of_for(self, place: stack.CallSite) -> Structure:
         """Return the structure of a plain `for` loop over the steps.
 
         An iterator that wraps the steps advances in each step, and only the count of `enumerate` can be set.
@@ -352,7 +352,7 @@ class Inspector:
             return True
         return not stack.is_plain_for(place := stack.asking_place()) or bool(self._wrappers_at(place))
 
-    def _wrappers_at(self, place: stack.Place) -> list[type]:
+    def _wrappers_at(self, place: stack.CallSite) -> list[type]:
         """Return the types of the iterators, such as `zip`, that wrap the steps at a place in the script."""
         if place not in self._wrappers:
             self._wrappers[place] = [*map(type, stack.running_wrappers(Steps, _is_running_steps))]

@@ -33,10 +33,10 @@ WRAPPERS = frozenset({enumerate, zip, map, filter, *filter(inspect.isclass, vars
 DEPTH_MAX = 4  # of wrappers around each other
 SOURCES_MAX = 8  # of one wrapper
 PROGRESS_BARS = ("tqdm.", "rich.")  # their generators pass items on, and only show what they count
-Place = tuple[tuple[CodeType, int], ...]  # the instructions that are asking for a step, the innermost first
+CallSite = tuple[tuple[CodeType, int], ...]  # the instructions that ask for a step, the innermost first
 
 
-def asking_place() -> Place:
+def asking_place() -> CallSite:
     """Return the code and offset of the instructions outside of elaswave that are asking for the next step.
 
     Those in generators such as tqdm's come first, then that in the loop's function. They tell whether the loop is a
@@ -55,7 +55,7 @@ def asking_place() -> Place:
     return tuple(place)
 
 
-def is_plain_for(place: Place) -> bool:
+def is_plain_for(place: CallSite) -> bool:
     """Return whether all instructions of a place are `for` or `yield from`, which hold nothing but their iterator.
 
     A `next()`, in contrast, may stand in a loop over anything.

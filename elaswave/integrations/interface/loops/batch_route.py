@@ -28,7 +28,7 @@ from elaswave.script.variables.counters import count_of
 from elaswave.script.variables.iterators import is_native_iterator_type
 from elaswave.script.variables.objects import is_of_product
 from elaswave.script.variables.operands import instruction_of
-from elaswave.script.variables.stack import SOURCES_MAX, Place, objects_around
+from elaswave.script.variables.stack import SOURCES_MAX, CallSite, objects_around
 
 REPEATS_BATCHES = "but an elastic job repeats some batches, and that would be counted"
 REMEDY = (
@@ -52,7 +52,7 @@ class Askers:
 
     generator_ids: tuple[int, ...]
     caller_id: int
-    place: Place  # without the loader's own generator
+    place: CallSite  # without the loader's own generator
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.interface.loops import batch_route
 from elaswave.integrations.interface.loops.batch_route import Links
 from elaswave.script.variables.objects import frames_above
-from elaswave.script.variables.stack import Place
+from elaswave.script.variables.stack import CallSite
 
 SCRIPT_LOOP = Patch(
     name="script-loop",
@@ -47,7 +47,7 @@ class ScriptLoop:
     """
 
     # By loop, the types of the iterators that a search of all objects has found.
-    _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}
+    _kinds_by_place: ClassVar[dict[CallSite, tuple[type, ...]]] = {}
 
     def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
         SCRIPT_LOOP.check()

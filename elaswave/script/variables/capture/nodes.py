@@ -96,7 +96,7 @@ class Scan:
             self.too_large.pop(path, None)
 
 
-class Place(NamedTuple):
+class TreePosition(NamedTuple):
     """A node's place in the tree; a step is the name of an attribute, or the position of an entry."""
 
     parent: Any
@@ -120,7 +120,7 @@ class Node:
         *("library_object", "path", "refusals", "step"),
     )
 
-    def __init__(self, place: Place, thing: Any, born: int) -> None:
+    def __init__(self, place: TreePosition, thing: Any, born: int) -> None:
         """Make the node that watches `thing` at a place in the tree; `born` is the number of the scan that found it."""
         self.parent, self.step, self.path, self.address = place
         self.depth: int = self.parent.depth + 1 if self.parent else 0

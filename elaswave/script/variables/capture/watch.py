@@ -20,7 +20,7 @@ from elaswave.base.user_code import module_of
 from elaswave.script.variables import objects
 from elaswave.script.variables.capture.holders import ENTRIES_MAX, WORK_MAX, Holder
 from elaswave.script.variables.capture.leaves import Array, Generator, Members, Uncopied, is_readable
-from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Place, Scan, Work
+from elaswave.script.variables.capture.nodes import BASELINE, MISSING, Alias, NewPart, Node, Scan, TreePosition, Work
 from elaswave.script.variables.capture.records import Record
 from elaswave.script.variables.library_objects import (
     Role,
@@ -95,7 +95,7 @@ class Watch:
             if name not in self._roots and self.owner_of(root, scan) is None:
                 is_old = name in old_roots or issubclass(type(root), ModuleType)  # an import does the same everywhere
                 born = BASELINE if is_old else scan.number
-                node = Holder(Place(None, name, name, json.dumps(name)), root, born)
+                node = Holder(TreePosition(None, name, name, json.dumps(name)), root, born)
                 node.is_lasting = True
                 self._roots[name] = self.owners[id(root)] = node
                 node.begin(root, scan)
@@ -234,7 +234,7 @@ class Watch:
         born = BASELINE if is_baseline else scan.number
         owner = self.owner_of(thing, scan)
         if owner is not None and (not self._is_selective or owner.is_lasting or owner.born == scan.number):
-            alias = holder.children[step] = Alias(Place(holder, step, *holder.locate(step)), thing, born)
+            alias = holder.children[step] = Alias(TreePosition(holder, step, *holder.locate(step)), thing, born)
             alias.follow(owner, scan)
             return
         role = role_of(type(thing))
@@ -249,7 +249,7 @@ class Watch:
         is_inner_watched = not (issubclass(type(thing), nn.Module) and self._is_plain_library_module(thing))
         if node_type is None or (not is_inner_watched and holder.step == "_modules"):
             return
-        place = Place(holder, step, *holder.locate(step))
+        place = TreePosition(holder, step, *holder.locate(step))
         scan.work.amount += WORK_PER_NODE
         if node_type in (Holder, Members) and not is_baseline and scan.is_limited and _costs_too_much(part, scan):
             skipped = holder.children[step] = Node(place, thing, born)
@@ -280,7 +280,7 @@ class Watch:
         thing = self._thing_of(node, scan)
         holder.drop_part(node.step, scan)
         holder.wake()
-        place = Place(holder, node.step, node.path, node.address)
+        place = TreePosition(holder, node.step, node.path, node.address)
         successor = holder.children[node.step] = (Uncopied if is_named else Node)(place, thing, born)
         successor.library_object = self.owners[id(thing)] = successor
         successor.begin(thing, scan)
