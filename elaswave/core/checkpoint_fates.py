@@ -61,7 +61,7 @@ class Fates(NamedTuple):
     is_writing: bool
 
     @property
-    def are_settled(self) -> bool:
+    def are_finished(self) -> bool:
         """Whether every checkpoint that was begun is now complete, or has been given up."""
         return not (self.is_writing or self.open_steps)
 

@@ -25,7 +25,7 @@ from elaswave.state.checkpoint.folders import Outcome, UnseenPart
 STILL_WRITING = "the one before is still being written"
 OPEN_MAX = 4  # checkpoints that may wait for their parts to reach the worker that publishes them
 PROBLEM_MAX = 500  # characters
-SETTLING_POLL_S = 1.0
+FINISH_POLL_S = 1.0
 
 OnComplete = Callable[[Outcome, float], object]
 """A callback for the worker that has published a checkpoint; it gets the outcome, and the seconds since that worker
@@ -194,17 +194,17 @@ class CheckpointWriter:
         message = f"a failure has interrupted the checkpoint of step {lost}; step {step} is saved in its place"
         self._interruption = message if 0 < lost < step and informs_user else ""
 
-    def settle(self, group: Group, timeout_s: float) -> bool:
+    def finish_saves(self, group: Group, timeout_s: float) -> bool:
         """Wait until each checkpoint is complete or has failed; false if one takes longer. Collective."""
         deadline = Deadline(timeout_s)
         informs_user = group.rank == 0
         while True:
-            self.wait(SETTLING_POLL_S)
+            self.wait(FINISH_POLL_S)
             reports, are_late = zip(*gather_json(group, [self.save_report(), deadline.passed()]), strict=True)
             fates = self._follow(decide(reports), informs_user=informs_user)
             if fates.lost_step > self._failure[0]:  # newer than the last failed one; no later step may replace it
                 self._failure = fates.lost_step, _not_written(fates.lost_step, "a worker has failed meanwhile")
-            if fates.are_settled:
+            if fates.are_finished:
                 return True
             if any(are_late):
                 parts = [PartReport(*part) for report in reports for part in SaveReport(*report).parts]
@@ -228,7 +228,7 @@ class CheckpointWriter:
             if parts and parts[0] == self._report_of(outcome) and self._publisher.save is None:
                 complete = partial(self._complete, outcome, parts)
                 self._publisher.start(save, partial(self._outcome_of, save, complete))
-        if fates.are_settled and not fates.lost_step:
+        if fates.are_finished and not fates.lost_step:
             self._pending_step = 0
         return fates
 

@@ -117,16 +117,16 @@ class Checkpoints(CheckpointWriter):
         super().note_failure()
         self.of_script.note_failure()
 
-    def settle_all(self, group: Group, timeout_s: float) -> bool:
-        """Wait until the job's and the script's checkpoints are complete or have failed; see `settle`."""
-        return all([self.settle(group, timeout_s), self.of_script.settle(group, timeout_s)])
+    def finish_all_saves(self, group: Group, timeout_s: float) -> bool:
+        """Wait until the job's and the script's checkpoints are complete or have failed; see `finish_saves`."""
+        return all([self.finish_saves(group, timeout_s), self.of_script.finish_saves(group, timeout_s)])
 
     def is_unsaved(self, step: int, group: Group, timeout_s: float) -> bool:
         """Wait for all earlier checkpoints, and return whether the last step is still to be written. Collective.
 
         If they take too long, the last step is reported as failed instead.
         """
-        if self.settle_all(group, timeout_s):
+        if self.finish_all_saves(group, timeout_s):
             return self.saves_at_end and step > self.saved_step
         if self.saves_at_end and step > self.saved_step:
             self._fail(step, STILL_WRITING, informs_user=group.rank == 0)

@@ -59,7 +59,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
         leaving = _next_to_leave(member, group, leaving)
     if not member.has_stopped:  # finish pending checkpoints first: a worker that has left can't report its parts
         engine.wait_saved(timeout_s / 4)  # both waits together take at most half of the time for a stop
-        member.checkpoints.settle_all(group, timeout_s / 4)
+        member.checkpoints.finish_all_saves(group, timeout_s / 4)
     group.barrier()
     if replaced:
         for worker_id in leaving:

@@ -255,15 +255,18 @@ class Referee:
     # -- an inquiry --------------------------------------------------------------------------------------------
 
     def hold_inquiry(
-        self, workers: Workers, batch: int, evidence: Evidence | None, *, needs_proof: bool
+        self, workers: Workers, batch: int, evidence: Evidence | None, *, may_have_other_causes: bool
     ) -> Finding | None:
         """Find out why workers got different gradients for a batch; None if they don't any more. Collective.
 
         Args:
             evidence: this worker's results from repeating the batch; None if it has no batches.
-            needs_proof: a wrong result may have other causes here than the processor, as on the main worker.
+            may_have_other_causes: a wrong result here needn't be the processor's fault, as on the main worker.
         """
-        own_row = evidence and [evidence.team, asdict(self._testify(evidence, needs_proof=needs_proof))]
+        own_row = evidence and [
+            evidence.team,
+            asdict(self._testify(evidence, may_have_other_causes=may_have_other_causes)),
+        ]
         # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
         teams = dict[str, list[Testimony]]()
         for team, facts in filter(None, workers.gather("testifies", own_row)):
@@ -315,12 +318,12 @@ class Referee:
             for worker_id, row in zip(workers.ids, rows, strict=True)
         }
 
-    def _testify(self, evidence: Evidence, *, needs_proof: bool) -> Testimony:
+    def _testify(self, evidence: Evidence, *, may_have_other_causes: bool) -> Testimony:
         """Return what this worker tells the others about a disputed batch: its digests, its machine, and its age."""
         member = self._member
         return Testimony(
             worker_id=member.client.worker_id,
-            needs_proof=needs_proof,
+            may_have_other_causes=may_have_other_causes,
             seniority=self._joined_after + 1 if self._is_late else 0,
             is_new=self._is_late and member.step < self._joined_after + NEW_STEPS,
             machine=describe_machine(member.device),

@@ -44,7 +44,8 @@ class Testimony:
     """What one worker has found for the batch of an inquiry.
 
     Attributes:
-        needs_proof: a wrong result may have other causes here, as on the main worker, where scripts do more.
+        may_have_other_causes: a wrong result here needn't be the processor's fault, as on the main worker, where
+            scripts do more.
         seniority: a number that is equal for workers that have joined together, and higher for later ones.
         is_new: the worker has just joined.
         machine: all that changes results without any fault, such as the kind of processor.
@@ -53,7 +54,7 @@ class Testimony:
     """
 
     worker_id: str
-    needs_proof: bool = False
+    may_have_other_causes: bool = False
     seniority: int = 0
     is_new: bool = False
     machine: str = ""
@@ -163,7 +164,11 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
             return Verdict(Cause.KERNEL, _ids(dissenters))
     verdict = judge_unproved(_ids(dissenters), strikes, len(testimonies))
     suspect = dissenters[0]
-    if verdict.cause is Cause.PROCESSOR and suspect.needs_proof and suspect.divergence is not Divergence.RESULT:
+    if (
+        verdict.cause is Cause.PROCESSOR
+        and suspect.may_have_other_causes
+        and suspect.divergence is not Divergence.RESULT
+    ):
         is_patient = len(strikes[suspect.worker_id]) < STRIKES_UNPROVED
         return Verdict(Cause.ONCE if is_patient else Cause.SCRIPT, verdict.suspects)
     return verdict

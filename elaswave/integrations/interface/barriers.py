@@ -55,7 +55,7 @@ class Barriers:
             self._world.imitated.gather("barrier", None)
         elif loop is None:
             if (stay := self._world.stay) is None:
-                self._pass_barrier()
+                self._try_to_meet()
             elif stay.has_state:  # this worker has the trained state
                 main_tasks.meetings(stay).barrier()
         elif self._meets_real_ranks():
@@ -74,21 +74,21 @@ class Barriers:
         """Serve a barrier that comes through a framework's function, such as `wait_for_everyone`.
 
         If the script has called that function, wait for all workers. If the framework itself has, wait only where
-        `_pass_barrier` does: the adapter orders that work already, and a new worker may come there alone.
+        `_try_to_meet` does: the adapter orders that work already, and a new worker may come there alone.
         """
         caller = successor.find_caller(1, relays_barrier)
         if caller is None or not is_framework(caller):
             self.meet()
         elif not self._are_skipped:
-            self._pass_barrier()
+            self._try_to_meet()
 
     def meet(self) -> None:
         """Wait for all workers, whoever calls, unless barriers are `skipped`."""
-        if not (self._are_skipped or self._pass_barrier()):
+        if not (self._are_skipped or self._try_to_meet()):
             self.wait_for_workers()
 
-    def _pass_barrier(self) -> bool:
-        """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
+    def _try_to_meet(self) -> bool:
+        """End the main worker's tasks at a barrier, and return whether all workers have met in it.
 
         They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
         caller must wait for them, if it needs to.
@@ -112,14 +112,14 @@ class Barriers:
         if self._is_in_turn or self._are_skipped:
             yield
             return
-        if not is_first and not self._pass_barrier():
+        if not is_first and not self._try_to_meet():
             self.wait_for_workers(patience_s)
         self._is_in_turn = True
         try:
             yield
         finally:
             self._is_in_turn = False
-        if is_first and not self._pass_barrier():
+        if is_first and not self._try_to_meet():
             self.wait_for_workers()
 
     def meet_in_batch(self) -> bool:

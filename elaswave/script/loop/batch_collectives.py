@@ -226,13 +226,13 @@ class BatchCollectives:
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
         self._own_round_size = size
         self.has_called |= batch.has_begun
-        while len(attempt.calls) == self._known(place).settled and self._can_exchange(batch, size):
+        while len(attempt.calls) == self._known(place).num_certain and self._can_exchange(batch, size):
             if (values := self._exchange(name, value)) is not None:
                 self._knowledge[place] = self._known(place).with_result(Result(name, values))
         known = self._known(place)
         is_repetition = self._has_results and batch.has_begun and not batch.is_own
-        attempt.knowledge = known._replace(settled=len(known.results)) if is_repetition else known
-        if len(attempt.calls) >= attempt.knowledge.settled:
+        attempt.knowledge = known._replace(num_certain=len(known.results)) if is_repetition else known
+        if len(attempt.calls) >= attempt.knowledge.num_certain:
             if not batch.has_begun:
                 return None
             self.has_guessed |= batch.is_own
@@ -326,7 +326,7 @@ class BatchCollectives:
         self._stored_ranks.review(stored_ranks)
         has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
-        knowledge = self._settle_rounds() if any(guessed) else {}
+        knowledge = self._gather_round_results() if any(guessed) else {}
         self._has_results = True
         is_wrong = not all(known.is_final for known in knowledge.values())
         self._has_guessed_wrong |= is_wrong
@@ -339,7 +339,7 @@ class BatchCollectives:
         self.round_size = max(self.round_size, size)
         self._are_of_script |= are_of_script
 
-    def _settle_rounds(self) -> dict[RoundPosition, Knowledge]:
+    def _gather_round_results(self) -> dict[RoundPosition, Knowledge]:
         """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
         loop = self._loop
         own = {
@@ -378,8 +378,8 @@ class BatchCollectives:
 
     def log(self) -> list[Any]:
         """Return the certain results of the present pass, for a real rank that lacks some."""
-        settled = ((place, known.results[: known.settled]) for place, known in self._knowledge.items())
-        return [[*place, *result] for place, results in settled for result in results]
+        certain = ((place, known.results[: known.num_certain]) for place, known in self._knowledge.items())
+        return [[*place, *result] for place, results in certain for result in results]
 
     def adopt_log(self, log: Sequence[Any]) -> None:
         """Replace the known results of this pass's collectives by those of another worker's `log`."""

@@ -61,7 +61,7 @@ class BoundaryReport(NamedTuple):
     sharded_variables: Any
     has_evaluated: Any
     main_values: Any
-    is_takeover_unsettled: Any
+    needs_variable_sync: Any
     steering_finding: Any
 
 
@@ -272,12 +272,12 @@ class Boundaries:
             sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
             main_values=loop.status.main_id == workers.own_id and changed_values,
-            is_takeover_unsettled=loop.ranks.takeover.report(),
+            needs_variable_sync=loop.ranks.takeover.report(),
             steering_finding=loop.ranks.steering.finding,
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
-        is_safe_point = snapshots is not None and snapshots.settle_meeting(of_all.rank_variables)
+        is_safe_point = snapshots is not None and snapshots.commit_meeting(of_all.rank_variables)
         self._awaits_main = any(of_all.awaits_main)
         loop.ranks.steering.learn(of_all.steering_finding)
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
@@ -287,21 +287,21 @@ class Boundaries:
             loop.admission.lacks_values = False
         if has_own_values:
             loop.ranks.sharded.review(of_all.sharded_variables)
-        if is_unsettled := any(of_all.is_takeover_unsettled):
-            loop.ranks.takeover.settle()
+        if needs_sync := any(of_all.needs_variable_sync):
+            loop.ranks.takeover.sync_variables()
         loop.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.rechecks.is_hurried:
             self._member.agreed_epoch = self._member.entered_epoch
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
         must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
-        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or is_unsettled
+        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or needs_sync
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(of_all.has_evaluated):
             loop.comparison.follow_evaluation()
         if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
-            snapshots.settle_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
+            snapshots.commit_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
             loop.inspector.inspect()
         return are_all_ready

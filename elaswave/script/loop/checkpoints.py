@@ -85,7 +85,7 @@ def save_last(loop: "Loop") -> None:
 
 def _save_now(loop: "Loop") -> None:
     _write_state(loop, loop.saver.write_last_step)
-    loop.saver.settle(loop.workers.group)
+    loop.saver.finish_saves(loop.workers.group)
 
 
 def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
@@ -232,9 +232,9 @@ class StateSaver:
         if self._checkpoints.saved_step != step:
             self._checkpoints.write(step, self._write_state)
 
-    def settle(self, group: Group) -> None:
+    def finish_saves(self, group: Group) -> None:
         """Wait until each of the job's checkpoints is complete or has failed; all members call this."""
-        self._checkpoints.settle(group, self.timeout_s)
+        self._checkpoints.finish_saves(group, self.timeout_s)
 
     def save(self) -> None:
         """Write the last step before this worker ends with an error."""

@@ -45,15 +45,17 @@ class Result(NamedTuple):
 
 
 class Knowledge(NamedTuple):
-    """The results of a round's collectives. The first `settled` are certain, and the others serve as guesses."""
+    """The results of a round's collectives. The first `num_certain` are certain, and the others serve as guesses."""
 
     results: Sequence[Result] = ()
-    settled: int = 0
+    num_certain: int = 0
     is_final: bool = False
 
     def with_result(self, result: Result) -> "Knowledge":
-        """Return this knowledge with a certain result for the first collective that was not settled."""
-        return Knowledge([*self.results[: self.settled], result, *self.results[self.settled + 1 :]], self.settled + 1)
+        """Return this knowledge with a certain result for the first collective that had none."""
+        return Knowledge(
+            [*self.results[: self.num_certain], result, *self.results[self.num_certain + 1 :]], self.num_certain + 1
+        )
 
 
 def copy_of(value: Any) -> Any:
@@ -123,7 +125,9 @@ class Attempt:
         except _Unanswered:
             pass
         except Exception:
-            if len(self.calls) <= self.knowledge.settled:  # else a guess may be the cause, which the next pass shows
+            if (
+                len(self.calls) <= self.knowledge.num_certain
+            ):  # else a guess may be the cause, which the next pass shows
                 raise
         return Report(self.calls, False)
 
@@ -144,7 +148,7 @@ class Attempt:
         index = len(self.calls)
         results = self.knowledge.results
         known = results[index] if index < len(results) and results[index].name == name else None
-        if known is not None and index < self.knowledge.settled:
+        if known is not None and index < self.knowledge.num_certain:
             values = known.values
             self.calls.append(Call(name, values[self._rank], CERTAIN))
         elif self._may_guess:

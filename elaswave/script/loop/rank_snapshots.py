@@ -143,7 +143,7 @@ class RankSnapshots:
         """Return this rank's changed variables as a row to exchange, so that its neighbours get a copy of them.
 
         `meeting` is the place in the step, and `capture` has the changes if they were captured before. All ranks then
-        call `receive` or `settle_meeting` with the rows. The row is False if this rank would have to wait for a device,
+        call `receive` or `commit_meeting` with the rows. The row is False if this rank would have to wait for a device,
         and `may_read` is false.
         """
         loop = self._loop
@@ -194,7 +194,7 @@ class RankSnapshots:
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.has_same_members
 
-    def settle_meeting(self, rows: Sequence[Row]) -> bool:
+    def commit_meeting(self, rows: Sequence[Row]) -> bool:
         """Receive and commit the variables that the ranks have offered in `rows`; return False if some rank could not.
 
         On success this place is the safe point, from which a replacement goes on. Collective; raises PeerLost.
@@ -203,7 +203,7 @@ class RankSnapshots:
         if not all(rows):
             return False
         if not all(type(row) is str for row in rows):
-            self._loop.workers.group.barrier()  # `settle` can pass on only the notes in rows
+            self._loop.workers.group.barrier()  # `recover` can pass on only the notes in rows
         self.commit()
         return True
 
@@ -334,7 +334,7 @@ class RankSnapshots:
 
     # -- after a failure ---------------------------------------------------------------------------------------
 
-    def settle(self, serials: Sequence[Any]) -> None:
+    def recover(self, serials: Sequence[Any]) -> None:
         """Bring all survivors to the newest safe point after a failure. Collective.
 
         `serials` has the number of each survivor's safe point. A survivor that was interrupted in an exchange of

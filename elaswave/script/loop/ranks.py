@@ -362,7 +362,7 @@ class Ranks:
             return
         if loop.status.is_computing and loop.status.open_batch is not None:
             loop.gradients.open().discard_overlapped()
-        self.snapshots.settle([report["safe_point"] for report in reports])
+        self.snapshots.recover([report["safe_point"] for report in reports])
         newest = max(report["agreements"] for report in reports)
         lengths = [report["results"] if report["agreements"] == newest else 0 for report in reports]
         if min(lengths) < max(lengths):

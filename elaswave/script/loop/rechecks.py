@@ -328,7 +328,9 @@ class Rechecks:
         own_team = loop.workers.group.rank // partners
         if (number := referee.docket.inquiry) is not None:
             evidence = None if self.pending else self._evidence(results[own_team][str(number)], own_team)
-            finding = referee.hold_inquiry(loop.workers, number, evidence, needs_proof=loop.is_main or partners > 1)
+            finding = referee.hold_inquiry(
+                loop.workers, number, evidence, may_have_other_causes=loop.is_main or partners > 1
+            )
             return (
                 referee.set_inquiry(loop.workers, None)
                 if finding is None

@@ -138,7 +138,7 @@ class ShardedRanks:
             self._loop.ranks.snapshots.receive(rows)
             self._arriving = self._here
 
-    def _settle(self) -> None:
+    def _commit_or_drop_received(self) -> None:
         """Make the received variables the safe point if their step counts, or else drop them.
 
         Call this only once it is certain whether the last step counts.
@@ -165,7 +165,7 @@ class ShardedRanks:
         """
         if not self.size:
             return None
-        self._settle()
+        self._commit_or_drop_received()
         is_due = self.are_complete and self._boundary != self._here
         row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
         return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
@@ -199,7 +199,7 @@ class ShardedRanks:
             self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
         if None in rows or has_awaited_start or (newest is not None and changed_ranks):
             rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
-        snapshots.settle_meeting(rows)
+        snapshots.commit_meeting(rows)
         self._note_point(self._here)
 
     def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
@@ -231,7 +231,7 @@ class ShardedRanks:
         """Give the first worker the variables of all ranks, for a checkpoint. Collective."""
         if not self.size:
             return
-        self._settle()
+        self._commit_or_drop_received()
         if self.are_complete:
             self._loop.ranks.snapshots.collect()
         else:
@@ -243,7 +243,7 @@ class ShardedRanks:
         Collective.
         """
         if self.size:
-            self._settle()
+            self._commit_or_drop_received()
             self._collect_safe_point()
             self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
 
@@ -300,7 +300,7 @@ class ShardedRanks:
         loop = self._loop
         if not self.size or loop.is_in_step:
             return
-        self._settle()
+        self._commit_or_drop_received()
         if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
@@ -313,8 +313,8 @@ class ShardedRanks:
         Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
         """
         self.had_all = self.are_complete
-        if self.are_awaited and (obstacle := self._loop.ranks.why_unshrinkable) is not None:
-            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {obstacle}")
+        if self.are_awaited and (why := self._loop.ranks.why_unshrinkable) is not None:
+            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
 
     def _num_coming(self) -> int | None:
         """Return the number of replacements that are no members yet. Collective.

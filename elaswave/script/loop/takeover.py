@@ -154,13 +154,13 @@ class Takeover:
     # -- between two steps -------------------------------------------------------------------------------------
 
     def report(self) -> bool:
-        """Close the last step, and return whether `settle` is due, as the neighbours lack this worker's variables."""
+        """Close the last step, and return whether `sync_variables` is due, as the neighbours lack this worker's."""
         if not self.tracks_step:
             return False
         self._close_step(self._loop.member.step)
         return not self._loop.ranks.snapshots.has_same_members or bool(self._since.worker_ids)
 
-    def settle(self) -> None:
+    def sync_variables(self) -> None:
         """Give new workers the variables of their ranks, and make this place a safe point. Collective.
 
         It may raise PeerLost, and can be repeated then.
@@ -259,7 +259,7 @@ class Takeover:
         workers = self._loop.workers
         step = self._loop.member.step
         self._close_step(step)
-        self.settle()
+        self.sync_variables()
         if not (self._of_all_ranks or self._of_some_ranks):
             return
         own_part = _packed(self._loop.ranks.own, MissingRank(self._own.committed, step))

@@ -64,14 +64,14 @@ class Links:
     Attributes:
         counts: the writable counter of each `enumerate`; valid while the loader's generator runs.
         is_held: whether the script holds one of the iterators, which then outlives a loop.
-        obstacle: why the route is unsafe, so that the loop can't shrink; empty if it is safe.
+        why_unshrinkable: why the route is unsafe, so that the loop can't shrink; empty if it is safe.
     """
 
     ids: frozenset[int]
     kinds: tuple[type, ...]
     counts: list[ctypes.c_ssize_t]
     is_held: bool
-    obstacle: str
+    why_unshrinkable: str
 
 
 def asking_frames(frame: FrameType) -> list[FrameType]:
@@ -94,9 +94,9 @@ def place_of(frame: FrameType) -> str:
     return f"at {os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-def refusal_at(place: str, obstacle: str) -> NotElastic:
-    """Return the error for a training loop that can't repeat a batch; `place` is its line, and `obstacle` says why."""
-    return NotElastic("the training loop", place, f"{obstacle}, {REPEATS_BATCHES}", REMEDY)
+def refusal_at(place: str, reason: str) -> NotElastic:
+    """Return the error for a training loop that can't repeat a batch; `place` is its line, and `reason` says why."""
+    return NotElastic("the training loop", place, f"{reason}, {REPEATS_BATCHES}", REMEDY)
 
 
 def refusal_of_frames(frames: list[FrameType]) -> ConfigError | None:
@@ -181,7 +181,7 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
     """
     candidates[:] = _route_among(candidates, askers)
     counts = list[ctypes.c_ssize_t]()
-    obstacles = list[str]()
+    reasons = list[str]()
     is_held = False
     for index in range(len(candidates)):  # by index, as a loop variable would add a reference
         kind = type(candidates[index])
@@ -190,16 +190,16 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
             if not is_held and (count := count_of(candidates[index])) is not None:
                 counts.append(count)
             else:
-                obstacles.append("has `enumerate` around an iterator that is held elsewhere, too")
+                reasons.append("has `enumerate` around an iterator that is held elsewhere, too")
         elif not _keeps_nothing(candidates[index]):
-            obstacles.append(f"gets its batches through `{kind.__name__}`")
+            reasons.append(f"gets its batches through `{kind.__name__}`")
         is_held |= sys.getrefcount(candidates[index]) != _SOLE_REFERENCES
     return Links(
         ids=frozenset(map(id, candidates)),
         kinds=tuple(map(type, candidates)),
         counts=counts,
         is_held=is_held,
-        obstacle=obstacles[0] if obstacles else "",
+        why_unshrinkable=reasons[0] if reasons else "",
     )
 
 

@@ -92,8 +92,8 @@ class ScriptLoop:
 
     def _adopt(self, links: Links) -> None:
         self._links = links
-        if links.obstacle:
-            self._refusal = batch_route.refusal_at(self.place, links.obstacle)
+        if links.why_unshrinkable:
+            self._refusal = batch_route.refusal_at(self.place, links.why_unshrinkable)
 
     def begin_batch(self, frame: FrameType, number: int) -> None:
         """Make each `enumerate` around the loader give `number`, plus its `start`, to the next batch.
