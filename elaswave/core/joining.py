@@ -14,9 +14,9 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import public_command, versions
+from elaswave.core.interim import end_interim, next_training
 from elaswave.core.member import Member, Probe, device_of
 from elaswave.core.recheck import entry
-from elaswave.core.stay import end_stay, next_training
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker import late_compiler, unused_settings
@@ -127,14 +127,14 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if this_worker.is_unedited:
         exemptions.install()
-    if (stay := end_stay()) is None:  # the script's first training; later ones keep its connections
+    if (membership := end_interim()) is None:  # the script's first training; later ones keep its connections
         connections = connect(config)
         if config.elasticity.recheck and isinstance(connections[0], NodeClient) and not this_worker.lacks_gpu:
             entry.burn_in()  # test the CPU while a spare is idle; not before it has a GPU, as this starts CUDA's driver
         this_worker.has_finished = False
         return Member(config, *connections, recorder or Recorder(), probe)
     this_worker.has_finished = False
-    return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, stay)
+    return Member(config, membership.client, membership.mesh, recorder or Recorder(), probe, membership)
 
 
 _client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet

@@ -43,9 +43,9 @@ from elaswave.run.run_folder import current_run_folder, mark_begun
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
+    from elaswave.core.interim import InterimMembership
     from elaswave.core.joining import Client
     from elaswave.core.recovery import Recovery
-    from elaswave.core.stay import Stay
 
 
 WORLD = "world"  # name of the group of all members
@@ -75,7 +75,7 @@ class Member:
     """One worker of a job: its connections (see `joining.connect`), its engine, and its progress.
 
     Attributes:
-        stay: what this process keeps from its last training; None if this is its first.
+        interim_membership: what this process keeps from its last training; None if this is its first.
         starts_as_main: this is the main worker until the training begins.
         has_had_main: a view has named a main worker that only a successor can replace.
         lacks_main_setup: all members have agreed that the main worker is gone, no successor comes, and no member has
@@ -97,7 +97,7 @@ class Member:
         mesh: Mesh,
         recorder: Recorder,
         probe: Probe | None = None,
-        stay: "Stay | None" = None,
+        membership: "InterimMembership | None" = None,
     ) -> None:
         """Set up a worker for one training, and subscribe it to new views; its engine is chosen later.
 
@@ -106,7 +106,7 @@ class Member:
             mesh: the built-in transport to the other workers.
             recorder: where events go.
             probe: a hook that may inject a fault at each part of a step or phase of a recovery.
-            stay: the membership that this process has kept from the script's previous training, if any.
+            membership: what this process has kept from the script's previous training, if any.
         """
         first_use.note_joined()
         self.config = config
@@ -124,20 +124,20 @@ class Member:
         if self.checkpoints.are_on and config.checkpoint.folder and self.checkpoints.folder is not None:
             self.ownership.add_folder(self.checkpoints.folder)
         self.folder_trial = FolderTrial(self)
-        self.stay = stay
+        self.interim_membership = membership
         self.stays_in_job = False
-        self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
+        self.starts_as_main = _is_first_process(client) if membership is None else membership.is_main
         self.has_had_main = False
         self.lacks_main_setup = False
         successor.setup.is_explicit = config.elasticity.script_state is ScriptState.EXPLICIT
         successor.setup.is_of_main = self.starts_as_main
-        if stay is not None or not successor.setup.is_running:
-            successor.begin_setup(0 if stay is None else stay.training_index)
-        self.training_index = 0 if stay is None else stay.training_index
-        self.views = WorkerViews() if stay is None else stay.views
+        if membership is not None or not successor.setup.is_running:
+            successor.begin_setup(0 if membership is None else membership.training_index)
+        self.training_index = 0 if membership is None else membership.training_index
+        self.views = WorkerViews() if membership is None else membership.views
         self.data_identity = ""
-        self._offer = None if stay is None else stay.offer
-        self.last_recovery: Recovery | None = None if stay is None else stay.last_recovery
+        self._offer = None if membership is None else membership.offer
+        self.last_recovery: Recovery | None = None if membership is None else membership.last_recovery
         self.is_on_one_machine = False
         self.has_stopped = False
         self.replayed_size = 0
@@ -168,7 +168,7 @@ class Member:
         self.finish_line = FinishLine(self)
         self.liveness.check_peers = self.finish_line.check_not_crossed
         client.on_view = self._on_view
-        if stay is None and (control := client.fileno()) is not None:
+        if membership is None and (control := client.fileno()) is not None:
             mesh.attach(control, client.on_readable)
 
     @property

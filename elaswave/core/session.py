@@ -8,7 +8,7 @@ from pathlib import Path
 
 from elaswave.base.plugins import import_named
 from elaswave.config import Config
-from elaswave.core import stay
+from elaswave.core import interim
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
@@ -39,7 +39,7 @@ def connect_to_launcher() -> None:
     exit_report.install()
     arrival.sandbox_if_successor()
     if folder := os.environ.get(RUN_FOLDER_VARIABLE):
-        if training := stay.next_training():
+        if training := interim.next_training():
             # Each later training of the script gets its own run folder, and its own W&B run.
             later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER_TRAINING}{training + 1}"
             os.makedirs(later_folder, exist_ok=True)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from support.ranks import Rank, start, worker_id
 
-from elaswave.core.stay import Stay
+from elaswave.core.interim import InterimMembership
 from elaswave.links import tree
 from elaswave.links.link import FrameKind, Link
 from elaswave.script.loop.meeting import PASSED_TAG, Meetings
@@ -36,13 +36,15 @@ class Client:
 def meetings_of(me: Rank) -> Meetings:
     unused = dict.fromkeys(["views", "offer", "last_recovery", "engine_state"])
     successors = tuple(map(worker_id, [0, *range(me.size)]))
-    stay = Stay(training_index=1, client=Client(me), mesh=me.mesh, has_state=True, successors=successors, **unused)
-    return Meetings(stay, meanwhile=lambda: None)
+    membership = InterimMembership(
+        training_index=1, client=Client(me), mesh=me.mesh, has_state=True, successors=successors, **unused
+    )
+    return Meetings(membership, meanwhile=lambda: None)
 
 
 def meet(meetings, folder):
     """Returns how many have come when this worker passes."""
-    (folder / f"{meetings.count + 1}-{meetings.stay.client.worker_id}").touch()
+    (folder / f"{meetings.count + 1}-{meetings.membership.client.worker_id}").touch()
     meetings.barrier()
     return len([*folder.glob(f"{meetings.count}-*")])
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.base.clock import Deadline
-from elaswave.core.stay import current_stay
+from elaswave.core.interim import interim_membership
 
 
 def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
@@ -27,9 +27,11 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
     place, done = torch.ones(16, 4), 0
     die("setup", number)
     while (
-        f"setup {number}" in os.environ.get("DIE", "") and (stay := current_stay()).has_state and not stay.views.newer
+        f"setup {number}" in os.environ.get("DIE", "")
+        and (membership := interim_membership()).has_state
+        and not membership.views.newer
     ):
-        stay.client.wait_view(stay.views.entered_epoch, Deadline(60))
+        membership.client.wait_view(membership.views.entered_epoch, Deadline(60))
     with ew.join(ew.load_config(None, ["--run.progress=false", *sys.argv[2:]])) as job:
         if is_sharded:
             from torch.distributed.fsdp import fully_shard

@@ -54,10 +54,10 @@ class Barriers:
         elif self._world.imitated is not None:
             self._world.imitated.gather("barrier", None)
         elif loop is None:
-            if (stay := self._world.stay) is None:
+            if (membership := self._world.interim_membership) is None:
                 self._try_to_meet()
-            elif stay.has_state:  # this worker has the trained state
-                main_tasks.meetings(stay).barrier()
+            elif membership.has_state:  # this worker has the trained state
+                main_tasks.meetings(membership).barrier()
         elif self._meets_real_ranks():
             pass  # that call has waited already
         elif self._world.is_in_real_batch:
@@ -97,7 +97,7 @@ class Barriers:
             self._world.imitated.gather("barrier", None)
             return True
         self._role.end_main_tasks()
-        is_before = self._world.loop is None and self._world.stay is None
+        is_before = self._world.loop is None and self._world.interim_membership is None
         if is_before and hidden_variables and self._world.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
             return True
@@ -145,8 +145,8 @@ class Barriers:
             return
         if (loop := self._world.loop) is not None:
             exchange.barrier_in_training(loop)
-        elif (stay := self._world.stay) is not None and stay.has_state:
-            main_tasks.meetings(stay).barrier(patience_s)
+        elif (membership := self._world.interim_membership) is not None and membership.has_state:
+            main_tasks.meetings(membership).barrier(patience_s)
 
     def _meets_real_ranks(self) -> bool:
         """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.

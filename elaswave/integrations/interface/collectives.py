@@ -142,8 +142,8 @@ class Collectives:
             )
         if not hidden_variables:  # no launcher, so there are no other workers
             return {rank: value}
-        if (stay := self._world.stay) is not None:
-            return self._after.exchange(stay, call, rank, value)
+        if (membership := self._world.interim_membership) is not None:
+            return self._after.exchange(membership, call, rank, value)
         return self._before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:
@@ -157,7 +157,7 @@ class Collectives:
         self.knows_rank = False
         missing = [str(rank) for rank in ranks if rank not in values]
         loop = self._world.loop
-        is_following = self._world.membership() is None and arrival.is_late() if loop is None else loop.is_catching_up
+        is_following = self._world.view_and_ids() is None and arrival.is_late() if loop is None else loop.is_catching_up
         if missing and not is_following and not (len(present) > 1 and exchange.are_equal(present)):
             lacking = f"rank {', '.join(missing)}"
             if knew_rank and loop is None:

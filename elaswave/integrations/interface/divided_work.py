@@ -52,8 +52,8 @@ def divides_loop(world: World) -> bool:
         if loop.is_catching_up:
             return loop.replay.is_following and exchange.was_loop_divided(loop)
         return main_tasks.workers_at_this_place(loop) == world.job_size
-    if (stay := world.stay) is not None:
-        return world.has_all_ranks if stay.has_state else exchange.was_loop_divided_after(stay)
+    if (membership := world.interim_membership) is not None:
+        return world.has_all_ranks if membership.has_state else exchange.was_loop_divided_after(membership)
     return world.divides_early_work
 
 
@@ -63,7 +63,7 @@ def _begin_parts(world: World, name: str) -> None:
     loop = world.loop
     if loop is None or loop.engine.computes_alone or not loop.is_in_step:  # a sharded step is repeated with its parts
         caller = successor.find_caller(1, lambda frame: is_relay(frame) or successor.package_of(frame) == "contextlib")
-        world.tasks.note_all(loop, world.stay, MAY_LACK_PART.format(call=describe_call(name, caller)))
+        world.tasks.note_all(loop, world.interim_membership, MAY_LACK_PART.format(call=describe_call(name, caller)))
 
 
 def _is_part_repeated(world: World) -> bool:
@@ -86,6 +86,6 @@ def _have_all_come(world: World, name: str) -> bool:
         return False
     if (loop := world.loop) is not None:
         return exchange.have_all_come(loop, name, lambda: world.rank, world.size)
-    if world.stay is None:
+    if world.interim_membership is None:
         return False
     return sorted(world.collectives.exchange_outside(name, world.rank, None, None) or ()) == [*range(world.size)]

@@ -19,8 +19,8 @@ import torch
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
+from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.joining import wait_for_local_rank
-from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
 from elaswave.job import Job
 from elaswave.launch.launch_settings import elasticity_of
@@ -112,21 +112,21 @@ def was_loop_divided(loop: Loop) -> bool:
     return event is not None and event.kind == ReplayKind.COLLECTIVE and isinstance(event.values, dict)
 
 
-def note_divided_loop_after(stay: Stay) -> None:
+def note_divided_loop_after(membership: InterimMembership) -> None:
     """Create a marker file that tells later workers that the ranks divide their loops after this training."""
-    if (mark := _mark_of_division(stay)) is not None:
+    if (mark := _mark_of_division(membership)) is not None:
         with suppress(OSError):
             mark.parent.mkdir(exist_ok=True)
             mark.touch()
 
 
-def was_loop_divided_after(stay: Stay) -> bool:
-    return (mark := _mark_of_division(stay)) is not None and mark.exists()
+def was_loop_divided_after(membership: InterimMembership) -> bool:
+    return (mark := _mark_of_division(membership)) is not None and mark.exists()
 
 
-def _mark_of_division(stay: Stay) -> Path | None:
+def _mark_of_division(membership: InterimMembership) -> Path | None:
     folder = arrival.first_folder()
-    return folder and folder / FOLDER / f"after-{stay.training_index}-{DIVIDED}"
+    return folder and folder / FOLDER / f"after-{membership.training_index}-{DIVIDED}"
 
 
 def in_training(
@@ -341,26 +341,25 @@ class AfterTraining:
         self._counts = Counter[int]()  # the number of collectives so far, by the index of the next training
         self._divided_before = 0  # that index, if the ranks have divided an evaluation since the last training
 
-    def begin_share(self, stay: Stay) -> None:
+    def begin_share(self, membership: InterimMembership) -> None:
         """Note that the ranks divide an evaluation, so that later collectives raise an error if a rank is missing."""
-        self._divided_before = stay.training_index
+        self._divided_before = membership.training_index
 
-    def exchange(self, stay: Stay, call: str, rank: int, value: Any) -> Values | None:
+    def exchange(self, membership: InterimMembership, call: str, rank: int, value: Any) -> Values | None:
         """Exchange the value of the collective named `call` after a training, and return the values by rank.
 
-        `stay` is this worker's membership between trainings. A worker that has started since the training reads the
-        values that rank 0 has left in the run folder, and gets None if there are none. Raises ConfigError if a rank has
-        failed whose share of an evaluation is needed.
+        A worker that has started since the training reads the values that rank 0 has left in the run folder, and gets
+        None if there are none. Raises ConfigError if a rank has failed whose share of an evaluation is needed.
         """
-        self._counts[stay.training_index] += 1
-        number = self._counts[stay.training_index]
+        self._counts[membership.training_index] += 1
+        number = self._counts[membership.training_index]
         folder = arrival.first_folder()
-        path = folder and folder / FOLDER / f"after-{stay.training_index}-{number}"
-        if not stay.has_state:
+        path = folder and folder / FOLDER / f"after-{membership.training_index}-{number}"
+        if not membership.has_state:
             return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
-        texts = main_tasks.meetings(stay).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
+        texts = main_tasks.meetings(membership).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
         pairs = [states.from_text(text.decode(), _device()) for text in texts]
-        if len(pairs) < len(stay.worker_ids) and self._divided_before == stay.training_index:
+        if len(pairs) < len(membership.worker_ids) and self._divided_before == membership.training_index:
             raise ConfigError("a collective", call, LACKS_SHARE)
         if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
             with suppress(OSError):
@@ -369,14 +368,15 @@ class AfterTraining:
         return dict(pairs)
 
 
-def offer_after_training(stay: Stay, call: str, rank: int, parts: list[Any]) -> Values:
+def offer_after_training(membership: InterimMembership, call: str, rank: int, parts: list[Any]) -> Values:
     """Exchange a list after a training, and return the lists by rank; see `World.offer`.
 
     Later workers don't come here, so nothing is counted or left for them.
     """
     text = states.as_text([rank, parts], VALUE_BYTES_MAX) or _text_of(call, [rank, []], VALUE_BYTES_MAX)
     return dict(
-        states.from_text(text.decode(), _device()) for text in main_tasks.meetings(stay).gather(call, text.encode())
+        states.from_text(text.decode(), _device())
+        for text in main_tasks.meetings(membership).gather(call, text.encode())
     )
 
 
@@ -385,12 +385,12 @@ def check_none_has_failed() -> None:
 
     A rank calls this after its own share. It waits for nobody, as a worker may evaluate alone.
     """
-    stay = current_stay()
-    if stay is None or not stay.has_state:
+    membership = interim_membership()
+    if membership is None or not membership.has_state:
         return
     with suppress(PeerLost):
-        stay.mesh.poll()
-    if stay.gone().difference(stay.client.newest_view.departed):
+        membership.mesh.poll()
+    if membership.gone().difference(membership.client.newest_view.departed):
         raise ConfigError("an evaluation", "incomplete", LACKS_SHARE)
 
 

@@ -27,7 +27,7 @@ from elaswave.base.internals import ACCELERATE_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Config, ScriptState
-from elaswave.core.stay import current_stay, leave_at_exit
+from elaswave.core.interim import interim_membership, leave_at_exit
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface import accelerate_state
 from elaswave.integrations.interface.default_group import DefaultGroup
@@ -241,7 +241,7 @@ initial_workers = arrival.initial_workers
 
 def _has_framework() -> bool:
     """Return whether the present job is a framework's, or the script has ended its training."""
-    return role.has_followed_job or _held_job is not None or current_stay() is not None
+    return role.has_followed_job or _held_job is not None or interim_membership() is not None
 
 
 role = Role(starts_as_main)
@@ -277,8 +277,8 @@ def release_job(job: Job) -> None:
 def _end_script() -> None:
     """End the held job at the script's exit, and warn if a failed rank may have left work unfinished."""
     _release_held_job()
-    if (stay := current_stay()) is not None and getattr(sys, "last_value", None) is None:
-        world.tasks.review_at_exit(stay)
+    if (membership := interim_membership()) is not None and getattr(sys, "last_value", None) is None:
+        world.tasks.review_at_exit(membership)
 
 
 world.tasks.on_open = lambda: leave_at_exit(_end_script)
@@ -294,9 +294,9 @@ def _release_held_job() -> None:
     if job is None:
         return
     error = getattr(sys, "last_value", None)  # the error that ended the script, if any
-    stay = job.member.stay
-    if error is None and stay is not None and stay.has_state and not job._has_begun:
-        stay.client.finish()  # the training before was the script's last
+    membership = job.member.interim_membership
+    if error is None and membership is not None and membership.has_state and not job._has_begun:
+        membership.client.finish()  # the training before was the script's last
     job.__exit__(type(error) if error else None, error, None)
 
 
@@ -386,7 +386,7 @@ def name_of_main_worker(own_name: str) -> str:
     A name with the time in it would otherwise differ between the workers. Within a training, this returns `own_name`.
     """
     run = current_run_folder()
-    is_training = not successor.setup.is_running and current_stay() is None
+    is_training = not successor.setup.is_running and interim_membership() is None
     if run is None or not is_worker() or is_training or successor.setup.is_explicit:
         return own_name
     call_site = call_site_of(sys._getframe(1))
@@ -426,7 +426,7 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
             yield
         return
     with ExitStack() as turn:
-        if world.loop is not None or world.stay is not None:
+        if world.loop is not None or world.interim_membership is not None:
             is_first = world.rank % (world.node_size if local else world.size) == 0
             turn.enter_context(world.barriers.going_first(is_first, PATIENCE_S))
         if not world.has_real_ranks:  # no replacement would finish the block of a first worker that fails

@@ -136,7 +136,7 @@ def _is_new_worker() -> bool:
     """Return whether this process runs code that the other workers have already finished."""
     if (job := world.job_in_training) is not None:
         return Runtime(job).is_catching_up
-    return arrival.is_late() if (stay := world.stay) is None else not stay.has_state
+    return arrival.is_late() if (membership := world.interim_membership) is None else not membership.has_state
 
 
 def _may_be_overwritten() -> bool:
@@ -145,7 +145,7 @@ def _may_be_overwritten() -> bool:
     A new worker and a resumed run get all values that the script has made since its first loop began.
     """
     job = role.job
-    if job is None or not (job._has_begun or world.stay is not None):
+    if job is None or not (job._has_begun or world.interim_membership is not None):
         return False
     return _is_new_worker() or Runtime(job).may_resume
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from elaswave.base.log import worker_log
 from elaswave.base.topology import View
-from elaswave.core.stay import Stay
+from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -44,13 +44,13 @@ class RankTasks:
             self.on_open()
         self._workers_by_warning.setdefault(warning, set()).update(worker_ids)
 
-    def note_all(self, loop: Loop | None, stay: Stay | None, warning: str) -> None:
+    def note_all(self, loop: Loop | None, membership: InterimMembership | None, warning: str) -> None:
         """Record that all workers begin a task, unless this worker is only catching up with the others."""
         if loop is not None and not loop.is_catching_up:
             self.note(loop.workers.ids, warning, loop.workers.ids)
             self._open_in_step = loop.member.step if loop.status.is_computing else -1
-        elif loop is None and stay is not None and stay.has_state:
-            self.note(stay.worker_ids, warning)
+        elif loop is None and membership is not None and membership.has_state:
+            self.note(membership.worker_ids, warning)
 
     @property
     def are_open(self) -> bool:
@@ -63,12 +63,12 @@ class RankTasks:
             teller_id = next(filter(view.member, self._witness_ids or loop.workers.ids), None)
             self._review(view, tells=teller_id == loop.workers.own_id)
 
-    def review_at_exit(self, stay: Stay) -> None:
+    def review_at_exit(self, membership: InterimMembership) -> None:
         """At the script's end, wait for the other workers, and warn of tasks whose worker has failed."""
-        if self.are_open and stay.has_state:
+        if self.are_open and membership.has_state:
             with suppress(DeadlineExceeded):
-                main_tasks.meetings(stay).barrier()
-            self._review(stay.client.newest_view, tells=main_tasks.takes_lead(stay))
+                main_tasks.meetings(membership).barrier()
+            self._review(membership.client.newest_view, tells=main_tasks.takes_lead(membership))
 
     def _review(self, view: View, *, tells: bool) -> None:
         """Clear the tasks, as all workers have met. With `tells`, first warn of those whose worker has failed."""

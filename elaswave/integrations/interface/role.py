@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from elaswave.core.stay import current_stay
+from elaswave.core.interim import interim_membership
 from elaswave.job import Job
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
@@ -37,7 +37,7 @@ class Role:
         `on_takeover` is a method, which is called once, when this worker becomes the main one.
         """
         self.is_main()
-        if job.member.stay is not None and not job.member.has_finished:
+        if job.member.interim_membership is not None and not job.member.has_finished:
             self._is_main = job.member.starts_as_main
         self._job = weakref.ref(job)
         self._on_takeover = (lambda: None) if on_takeover is None else weakref.WeakMethod(on_takeover)
@@ -90,8 +90,8 @@ class Role:
             return False  # so that these lines print and write nothing
         if (loop := self._loop()) is not None and (loop.status.step_is_abandoned or loop.status.is_silent):
             return False  # until the step is repeated; the main worker must not take over from itself then
-        if (stay := current_stay()) is not None:
-            self._set_is_main(main_tasks.is_main_after(stay))
+        if (membership := interim_membership()) is not None:
+            self._set_is_main(main_tasks.is_main_after(membership))
         elif loop is not None and (loop.status.main_id or loop.replay.has_replayed):
             self._set_is_main(main_tasks.is_main_in(loop))
         elif self._is_main is None:

@@ -35,7 +35,7 @@ class Subgroups:
         if len(ranks) > 1 and not (self._world.has_script_loop or is_sharded):
             raise NotElastic("dist.new_group", [*ranks], *NEEDS_REAL_RANKS)
         self._groups.add(tuple(ranks))
-        if self._world.loop is not None or self._world.stay is not None:
+        if self._world.loop is not None or self._world.interim_membership is not None:
             return self._world.rank in ranks
         if arrival.is_spare():
             exchange.wait_for_rank(self._role.job)

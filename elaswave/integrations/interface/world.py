@@ -20,7 +20,7 @@ from torch.utils.data import get_worker_info
 
 from elaswave.base.log import Notices, log
 from elaswave.base.topology import View
-from elaswave.core.stay import Stay, current_stay
+from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange, model_parallel, rank_tasks
 from elaswave.integrations.interface.barriers import Barriers
@@ -179,7 +179,7 @@ class World:
     def divides_early_work(self) -> bool:
         """Whether this is a place before the first training at which the workers of all ranks can meet."""
         has_all = arrival.has_one_node() and arrival.launched_workers() == self.job_size
-        is_before = self.can_meet_outside and self.stay is None and arrival.first_folder() is not None
+        is_before = self.can_meet_outside and self.interim_membership is None and arrival.first_folder() is not None
         return this_worker.is_unedited and is_before and has_all
 
     def rank_for_early_work(self, *, waits: bool = True) -> int | None:
@@ -204,15 +204,15 @@ class World:
     def note_divided_loop(self) -> None:
         """Note for new workers that the following collectives belong to a loop over each rank's own batches."""
         self.has_divided_loop = True
-        if self.loop is None and (stay := self.stay) is not None and stay.has_state:
-            exchange.note_divided_loop_after(stay)
+        if self.loop is None and (membership := self.interim_membership) is not None and membership.has_state:
+            exchange.note_divided_loop_after(membership)
 
     def begin_share(self) -> None:
         """Note that each rank begins its own share of an evaluation."""
         self.begin_batch()
         self.has_shares = True
-        if self.loop is None and (stay := self.stay) is not None:
-            self._after.begin_share(stay)
+        if self.loop is None and (membership := self.interim_membership) is not None:
+            self._after.begin_share(membership)
         elif self.loop is None:
             self._before.begin_share()
 
@@ -262,16 +262,16 @@ class World:
         return None if self.loop is None else self._role.job
 
     @property
-    def stay(self) -> Stay | None:
+    def interim_membership(self) -> InterimMembership | None:
         """This worker's membership in the job after a training, also once it has joined the next; None before."""
         job = self._role.job
-        return current_stay() if job is None else job.member.stay
+        return interim_membership() if job is None else job.member.interim_membership
 
     @property
     def are_all_after_training(self) -> bool:
         """Whether the workers of all ranks have ended a training together, and no further one has begun."""
-        stay = current_stay()
-        return stay is not None and stay.has_state and len(stay.worker_ids) == self.job_size
+        membership = interim_membership()
+        return membership is not None and membership.has_state and len(membership.worker_ids) == self.job_size
 
     @property
     def can_meet_outside(self) -> bool:
@@ -353,7 +353,9 @@ class World:
             return self.rank
         self.collectives.knows_rank = True
         self.collectives.has_all_batches = False
-        if arrival.is_spare() and self.loop is None and self.stay is None:  # the script may store its rank
+        if (
+            arrival.is_spare() and self.loop is None and self.interim_membership is None
+        ):  # the script may store its rank
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
 
@@ -377,13 +379,13 @@ class World:
         """The rank whose batch of a framework's evaluation this worker computes; 0 elsewhere."""
         return 0 if self.imitated is None else self.imitated.rank
 
-    def membership(self) -> tuple[View, str, str] | None:
+    def view_and_ids(self) -> tuple[View, str, str] | None:
         """Return the view, this worker's id and the main worker's id; None before this worker has trained."""
         if (loop := self.loop) is not None and loop.member.view is not None:
             return loop.member.view, loop.workers.own_id, loop.status.main_id
-        if (stay := self.stay) is not None and stay.has_state:
-            view = stay.client.newest_view
-            return view, stay.client.worker_id, next(filter(view.member, stay.successors), "")
+        if (membership := self.interim_membership) is not None and membership.has_state:
+            view = membership.client.newest_view
+            return view, membership.client.worker_id, next(filter(view.member, membership.successors), "")
         return None
 
     def _own_rank(self, *, is_main: bool) -> int:
@@ -397,9 +399,9 @@ class World:
             return loop.ranks.own
         if loop is not None and loop.assignment.partners > 1:
             return model_parallel.index_of(loop) or 1
-        if (membership := self.membership()) is None:
+        if (view_and_ids := self.view_and_ids()) is None:
             return exchange.launched_rank() or 1
-        view, own_id, main_id = membership
+        view, own_id, main_id = view_and_ids
         return view.rank_of(own_id) or view.rank_of(main_id) or 1
 
     @property
@@ -419,10 +421,10 @@ class World:
         """Whether this is the first worker of a node that doesn't have the main one."""
         if arrival.has_one_node() or self._role.is_in_extra_batch:
             return False
-        if (membership := self.membership()) is None:
+        if (view_and_ids := self.view_and_ids()) is None:
             is_first = hidden_variables.get("LOCAL_RANK") == "0" and not arrival.is_spare()
             return is_first and hidden_variables.get("GROUP_RANK", "0") != "0"
-        view, own_id, main_id = membership
+        view, own_id, main_id = view_and_ids
         node_id = (own := view.member(own_id)) and own.node_id
         worker_ids = [member.worker_id for member in view.members if member.node_id == node_id]
         return worker_ids[:1] == [own_id] and main_id not in worker_ids
@@ -445,12 +447,12 @@ class World:
             return is_last
         loop = self.loop
         warning = rank_tasks.LAST_HAS_FAILED.format(call=describe_call("is_last_process", calling_frame()))
-        if loop is None and (stay := self.stay) is not None and stay.has_state:
-            last_id = rank_tasks.last_worker(stay.worker_ids, stay.successors[0])
-            if rank_tasks.has_failed(last_id, stay.client.newest_view):
+        if loop is None and (membership := self.interim_membership) is not None and membership.has_state:
+            last_id = rank_tasks.last_worker(membership.worker_ids, membership.successors[0])
+            if rank_tasks.has_failed(last_id, membership.client.newest_view):
                 return self._role.claim_main_task()
             self.tasks.note([last_id], warning)
-            return last_id == stay.client.worker_id
+            return last_id == membership.client.worker_id
         if loop is not None and not (loop.ranks.are_several or loop.is_catching_up or loop.is_in_step):
             self.tasks.note([rank_tasks.last_worker(loop.workers.ids, loop.status.main_id)], warning, loop.workers.ids)
         return is_last
@@ -470,7 +472,11 @@ class World:
         """The number of ranks that reach this place outside of batches, including those that are being replaced."""
         if (loop := self.loop) is not None:
             return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
-        return arrival.launched_workers() if (stay := self.stay) is None else len(stay.worker_ids)
+        return (
+            arrival.launched_workers()
+            if (membership := self.interim_membership) is None
+            else len(membership.worker_ids)
+        )
 
     # -- collectives -------------------------------------------------------------------------------------------
 
@@ -490,8 +496,8 @@ class World:
 
         Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
         """
-        if (stay := self.stay) is not None:
-            return exchange.offer_after_training(stay, call, rank, parts)
+        if (membership := self.interim_membership) is not None:
+            return exchange.offer_after_training(membership, call, rank, parts)
         return self._before.offer(call, parts, self._role.job)
 
     @property

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, note_finished
+from elaswave.core.interim import InterimMembership, begin_interim
 from elaswave.core.joining import take_rank
-from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
@@ -456,7 +456,7 @@ class Boundaries:
             known_workers=workers.as_known_workers(),
             ready_signals=loop.admission.ready_signals,
         )
-        stay = Stay(
+        membership = InterimMembership(
             training_index=member.training_index + 1,
             client=member.client,
             mesh=member.mesh,
@@ -467,6 +467,6 @@ class Boundaries:
             has_state=workers.has_state,
             successors=(loop.status.main_id, *workers.ids),
         )
-        begin_stay(stay)
+        begin_interim(membership)
         member.stays_in_job = True
         member.has_finished = True

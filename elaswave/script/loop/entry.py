@@ -154,7 +154,7 @@ class LoopEntry:
         member.prepare_offer()
         loop.fallback.watch()
         main_tasks.follow(loop)
-        loop.replay.begin_training(loop.workers, Newcomer(loop), is_later=member.stay is not None)
+        loop.replay.begin_training(loop.workers, Newcomer(loop), is_later=member.interim_membership is not None)
         if member.view is not None:
             loop.boundaries.begin_training()
 

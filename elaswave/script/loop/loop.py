@@ -106,16 +106,16 @@ class Loop:
         """Create all parts of the loop for one training.
 
         If the script has trained before in this process, the journal and the known workers carry over from
-        `member.stay`, its membership between trainings.
+        `member.interim_membership`.
         """
         script_state = member.config.elasticity.script_state
-        if member.stay is None:
+        if member.interim_membership is None:
             replay = Replay(script_state, as_successor)
             between_trainings = BetweenTrainings(
                 replay=replay, changes=Changes(script_state), known_workers=KnownWorkers(), ready_signals={}
             )
         else:
-            between_trainings = member.stay.engine_state
+            between_trainings = member.interim_membership.engine_state
         self.member = member
         self.engine = engine
         self.kept = kept

@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import Deadline
 from elaswave.base.log import Notices
 from elaswave.base.topology import View
+from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
-from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
@@ -126,31 +126,31 @@ class MainTasks:
             return loop.ranks.own == 0
         if loop.ranks.awaits_main and not loop.member.has_finished:
             return False
-        if loop.member.has_finished and (stay := current_stay()) is not None:
-            return self.is_main_after(stay)
+        if loop.member.has_finished and (membership := interim_membership()) is not None:
+            return self.is_main_after(membership)
         return loop.is_main and not (loop.member.view is not None and self._defers(loop.member.client.newest_view))
 
-    def is_main_after(self, stay: Stay) -> bool:
-        """Return whether the script is told that this is the main worker, after a training.
-
-        `stay` is this process's membership in the job between trainings.
-        """
-        if not stay.has_state:
+    def is_main_after(self, membership: InterimMembership) -> bool:
+        """Return whether the script is told that this is the main worker, after a training."""
+        if not membership.has_state:
             return as_successor.is_main
-        return self._leads(stay) and not self._defers(stay.client.newest_view)
+        return self._leads(membership) and not self._defers(membership.client.newest_view)
 
-    def takes_lead(self, stay: Stay) -> bool:
-        """Return whether this worker acts as the main one after a training; it takes over once all before it are gone.
+    def takes_lead(self, membership: InterimMembership) -> bool:
+        """Return whether this worker acts as the main one after a training; it does once all before it are gone."""
+        if (
+            next(filter(membership.client.newest_view.member, membership.successors), None)
+            == membership.client.worker_id
+        ):
+            self._leads_after_training = membership.training_index
+        return self._leads(membership)
 
-        `stay` is its membership in the job between trainings, which has the order of succession.
-        """
-        if next(filter(stay.client.newest_view.member, stay.successors), None) == stay.client.worker_id:
-            self._leads_after_training = stay.training_index
-        return self._leads(stay)
-
-    def _leads(self, stay: Stay) -> bool:
+    def _leads(self, membership: InterimMembership) -> bool:
         """Return whether this worker was the main one when the last training ended, or has taken over since."""
-        return stay.successors[0] == stay.client.worker_id or self._leads_after_training == stay.training_index
+        return (
+            membership.successors[0] == membership.client.worker_id
+            or self._leads_after_training == membership.training_index
+        )
 
     def _defers(self, view: View) -> bool:
         """Return whether another process does the main worker's tasks, or will."""
@@ -201,8 +201,8 @@ class MainTasks:
         self._do_all_wait = do_all_wait
         self._assisted.clear()
         with suppress(DeadlineExceeded):
-            if (stay := current_stay()) is not None:
-                self._wait_after_training(stay, position)
+            if (membership := interim_membership()) is not None:
+                self._wait_after_training(membership, position)
             elif (loop := self._loop()) is not None and (do_all_wait or _is_next_in_line(loop)):
                 self._wait_in_training(loop, position)
 
@@ -270,7 +270,11 @@ class MainTasks:
 
         That code may need the successor even if it doesn't ask for the main worker, so nobody must end the job before.
         """
-        if (stay := current_stay()) is not None and stay.has_state and stay.client.newest_view.successor is not None:
+        if (
+            (membership := interim_membership()) is not None
+            and membership.has_state
+            and membership.client.newest_view.successor is not None
+        ):
             self._wait_for_main(do_all_wait=True)
         self.pass_point("the end of the training")
 
@@ -289,8 +293,8 @@ class MainTasks:
         )
 
     def _newest_view(self) -> View | None:
-        if (stay := current_stay()) is not None:
-            return stay.client.view
+        if (membership := interim_membership()) is not None:
+            return membership.client.view
         loop = self._loop()
         return None if loop is None or loop.member.view is None else loop.member.client.newest_view
 
@@ -299,8 +303,8 @@ class MainTasks:
         view = self._newest_view()
         if view is None or self._position() is None or leader.has_successor_ended or not self._defers(view):
             return None
-        if (stay := current_stay()) is not None:
-            return view if self._leads(stay) and not stay.client.is_leaving else None
+        if (membership := interim_membership()) is not None:
+            return view if self._leads(membership) and not membership.client.is_leaving else None
         loop = self._loop()
         if loop is None or loop.ranks.awaits_main:
             return None
@@ -369,9 +373,9 @@ class MainTasks:
         if before != self._last_claim_position:
             return
         reached = self._section + BARRIERS.pack(self._barriers_passed)
-        if (stay := current_stay()) is not None:
-            mesh = stay.mesh
-            waiting = [*mesh.links] if self._leads(stay) else []
+        if (membership := interim_membership()) is not None:
+            mesh = membership.mesh
+            waiting = [*mesh.links] if self._leads(membership) else []
         else:
             loop = self._loop()
             assert loop is not None
@@ -380,25 +384,27 @@ class MainTasks:
         if waiting:
             self._announcer.announce(mesh, waiting, REACHED_TAG, reached)
 
-    def meetings(self, stay: Stay) -> Meetings:
+    def meetings(self, membership: InterimMembership) -> Meetings:
         """Return the `Meetings` since the last training, which offer gathers, and barriers that do wait."""
-        if self._meetings is None or self._meetings.stay is not stay:
-            self._meetings = Meetings(stay, meanwhile=partial(self._on_meeting, stay))
+        if self._meetings is None or self._meetings.membership is not membership:
+            self._meetings = Meetings(membership, meanwhile=partial(self._on_meeting, membership))
         return self._meetings
 
-    def _on_meeting(self, stay: Stay) -> None:
+    def _on_meeting(self, membership: InterimMembership) -> None:
         """Release the workers that wait for the main worker, as they must come to the meeting, too."""
-        route = _route_after(stay)
-        if route.main_id == stay.client.worker_id:
-            self._announcer.announce(stay.mesh, [*stay.mesh.links], REACHED_TAG, self._section_after(stay))
-        relay(stay.mesh, route)
+        route = _route_after(membership)
+        if route.main_id == membership.client.worker_id:
+            self._announcer.announce(
+                membership.mesh, [*membership.mesh.links], REACHED_TAG, self._section_after(membership)
+            )
+        relay(membership.mesh, route)
 
-    def _section_after(self, stay: Stay) -> bytes:
+    def _section_after(self, membership: InterimMembership) -> bytes:
         """Return the encoded section of the script that this worker is in after a training.
 
         Each barrier or gather of all workers begins a new section.
         """
-        return SECTION.pack(stay.training_index, 0, self.meetings(stay).count)
+        return SECTION.pack(membership.training_index, 0, self.meetings(membership).count)
 
     @property
     def is_alone(self) -> bool:
@@ -430,10 +436,10 @@ class MainTasks:
         """
         if self._is_alone or not self._is_main_thread_of_worker():
             return None
-        stay = current_stay()
+        membership = interim_membership()
         loop = self._loop()
-        if stay is not None and stay.has_state:
-            section = self._section_after(stay)
+        if membership is not None and membership.has_state:
+            section = self._section_after(membership)
         elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.has_left):
             section = SECTION.pack(loop.member.training_index, loop.workers.agreements, 0)
         else:
@@ -489,22 +495,23 @@ class MainTasks:
         )
         return None if (number := wait.joint_task()) is None else _joint_tasks.get(number)
 
-    def _wait_after_training(self, stay: Stay, position: bytes) -> None:
+    def _wait_after_training(self, membership: InterimMembership, position: bytes) -> None:
         """Wait after a training until the acting main worker is past a `position`, or this one takes over.
 
-        `stay` is this process's membership between trainings. No view is entered until the next training, so each
-        worker finds the one that leads by itself.
+        No view is entered until the next training, so each worker finds the one that leads by itself.
         """
-        mesh = stay.mesh
-        client = stay.client
+        mesh = membership.mesh
+        client = membership.client
         deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)
         wait = Wait(mesh, position)
-        for candidate_id in stay.successors:
+        for candidate_id in membership.successors:
             if candidate_id == client.worker_id:
-                self._leads_after_training = stay.training_index
+                self._leads_after_training = membership.training_index
                 return
-            while not (is_answered := wait.is_answered(_route_after(stay))) and client.newest_view.member(candidate_id):
-                self.meetings(stay).release_neighbours()
+            while not (is_answered := wait.is_answered(_route_after(membership))) and client.newest_view.member(
+                candidate_id
+            ):
+                self.meetings(membership).release_neighbours()
                 if client.newest_view.successor is not None:  # the job must not end before it has
                     deadline = Deadline(deadline.timeout_s)
                     make_room_if_chosen(client, is_last=False, at_once=True)
@@ -551,14 +558,14 @@ def _route_in(loop: "Loop") -> Route:
     return route_to(loop.status.main_id, loop.workers.own_id, loop.workers.ids)
 
 
-def _route_after(stay: Stay) -> Route:
+def _route_after(membership: InterimMembership) -> Route:
     """Return this worker's route for asking how far the main worker is, between trainings.
 
     The main worker is then the first in the order of succession that is still there.
     """
-    gone = stay.gone()
-    main_id = next(worker_id for worker_id in stay.successors if worker_id and worker_id not in gone)
-    return route_to(main_id, stay.client.worker_id, stay.worker_ids, gone)
+    gone = membership.gone()
+    main_id = next(worker_id for worker_id in membership.successors if worker_id and worker_id not in gone)
+    return route_to(main_id, membership.client.worker_id, membership.worker_ids, gone)
 
 
 def _has_finished(view: View, worker_id: str) -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from elaswave.base.clock import Deadline
-from elaswave.core.stay import Stay
+from elaswave.core.interim import InterimMembership
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.links import tree
 from elaswave.links.mesh import POLL_MAX_S
@@ -28,12 +28,12 @@ class Meetings:
     `meanwhile` is called again and again while a worker waits in one.
     """
 
-    def __init__(self, stay: Stay, meanwhile: Callable[[], None]) -> None:
+    def __init__(self, membership: InterimMembership, meanwhile: Callable[[], None]) -> None:
         self.count = 0
-        self.stay = stay
-        self._mesh = stay.mesh
+        self.membership = membership
+        self._mesh = membership.mesh
         self._meanwhile = meanwhile
-        self._is_large = tree.is_large(len(stay.worker_ids))
+        self._is_large = tree.is_large(len(membership.worker_ids))
         self._last_passed = b""  # the packed `NUMBER` of the last meeting that has ended
         self._neighbours = set[str]()  # also former ones, which may not know the newest view yet
 
@@ -46,8 +46,8 @@ class Meetings:
 
         No worker passes before all have the values, as a survivor may need them from any other one.
         """
-        tag = (self.stay.training_index * TAGS_PER_TRAINING + self.count) % NUM_TAGS
-        gather = TreeGather(self._mesh, tag, self.stay.worker_ids, value)
+        tag = (self.membership.training_index * TAGS_PER_TRAINING + self.count) % NUM_TAGS
+        gather = TreeGather(self._mesh, tag, self.membership.worker_ids, value)
         self._attend(call, is_ready=lambda: gather.advance(self._branches()))
         return gather.values()
 
@@ -66,26 +66,26 @@ class Meetings:
         The wait also ends if this worker is to leave. Raises DeadlineExceeded, which names the script's `call`.
         """
         self.count += 1
-        number = NUMBER.pack(self.stay.training_index, self.count)
+        number = NUMBER.pack(self.membership.training_index, self.count)
         have_all_come = self._ask_tree if self._is_large else self._ask_all
         deadline = Deadline(max(self._mesh.timeout_s, patience_s))
         while True:
             self._meanwhile()
             self.release_neighbours()
-            if (is_ready() and have_all_come(number)) or self.stay.client.is_leaving:
+            if (is_ready() and have_all_come(number)) or self.membership.client.is_leaving:
                 break
             if deadline.passed():
                 why = "every worker must call it; if one needs longer, raise elasticity.collective_timeout_s"
                 raise DeadlineExceeded(f"{call} after the training has waited {deadline.timeout_s:g} s: {why}")
             with suppress(PeerLost):
                 self._mesh.poll(POLL_MAX_S)
-        if not self.stay.client.is_leaving:
+        if not self.membership.client.is_leaving:
             self._last_passed = number
             self.release_neighbours()
 
     def _ask_all(self, number: bytes) -> bool:
         """Tell all other workers that this one has come to a meeting, and return whether they all have."""
-        others = {*self.stay.worker_ids} - self.stay.gone() - {self._mesh.worker_id}
+        others = {*self.membership.worker_ids} - self.membership.gone() - {self._mesh.worker_id}
         self._tell(others, COME_TAG, number)
         notes = self._mesh.notes_with(COME_TAG)
         return all(notes.get(worker_id, b"") >= number for worker_id in others)  # big-endian bytes sort as numbers
@@ -96,7 +96,7 @@ class Meetings:
             return True
         branches = self._branches()
         # The tree changes when a worker is gone, so the count of those tells outdated reports from current ones.
-        report = number + len(self.stay.gone()).to_bytes(4)
+        report = number + len(self.membership.gone()).to_bytes(4)
         reports = self._mesh.notes_with(COME_TAG)
         if any(reports.get(child) != report for child in branches.children):
             return False
@@ -110,11 +110,11 @@ class Meetings:
         A member without the state may enter a view at any time, and so tells nothing.
         """
         inbox = self._mesh.inbox
-        return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.stay.worker_ids)
+        return inbox.newest_peer_epoch > self._mesh.epoch and inbox.members.issubset(self.membership.worker_ids)
 
     def _branches(self) -> tree.Branches:
         """Return this worker's parent and children in the tree of the workers that are left after the training."""
-        return tree.branches_of(self._mesh.worker_id, self.stay.worker_ids, self.stay.gone())
+        return tree.branches_of(self._mesh.worker_id, self.membership.worker_ids, self.membership.gone())
 
     def _tell(self, worker_ids: Iterable[str], tag: int, note: bytes) -> None:
         for worker_id in worker_ids:

@@ -15,8 +15,8 @@ from typing import Any
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
+from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.member import Member
-from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import ElasWaveError, LaunchError, PeerLost
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.script.loop.main_tasks import main_tasks
@@ -95,9 +95,9 @@ class OutsideTraining:
             self._wait()
 
     @property
-    def _stay(self) -> Stay | None:
+    def _membership(self) -> InterimMembership | None:
         """The membership that this process has in the job between trainings; None if no training has ended yet."""
-        return current_stay() if self._member.has_finished else self._member.stay
+        return interim_membership() if self._member.has_finished else self._member.interim_membership
 
     def _is_main(self) -> bool:
         """Return whether this worker does the main worker's work now.
@@ -105,16 +105,16 @@ class OutsideTraining:
         A main worker that fails before the first training is started again; later it has successors.
         """
         member = self._member
-        if (stay := self._stay) is not None:
-            return main_tasks.takes_lead(stay) if stay.has_state else as_successor.is_main
+        if (membership := self._membership) is not None:
+            return main_tasks.takes_lead(membership) if membership.has_state else as_successor.is_main
         if member.engine.is_main is not None:
             return member.engine.is_main
         return member.starts_as_main if member.view is None else member.index == 0
 
     def _wait(self) -> None:
-        if (stay := self._stay) is not None and stay.has_state:
+        if (membership := self._membership) is not None and membership.has_state:
             with suppress(PeerLost):
-                stay.mesh.poll(POLL_S)  # receives views
+                membership.mesh.poll(POLL_S)  # receives views
         else:
             time.sleep(POLL_S)
 

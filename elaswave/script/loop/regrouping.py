@@ -145,9 +145,11 @@ class Regrouping:
         """
         loop = self._loop
         before = loop.status.main_id
-        stay = self._member.stay
-        begins_later_training = not before and stay is not None and stay.has_state  # new workers weren't in the last
-        earlier_mains = stay.successors if stay is not None and begins_later_training else (before,)
+        membership = self._member.interim_membership
+        begins_later_training = (
+            not before and membership is not None and membership.has_state
+        )  # new workers weren't in the last
+        earlier_mains = membership.successors if membership is not None and begins_later_training else (before,)
         loop.status.main_id = self.main_among(self._workers.ids, *earlier_mains)
         if before not in ("", loop.status.main_id) and loop.is_main:
             write_sandbox.move_to_ends()

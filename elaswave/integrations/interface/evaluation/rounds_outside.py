@@ -55,15 +55,17 @@ class OutsideRanks:
         if not (launched.unedited_script and world.can_meet_outside):
             return seed
         self._has_met = True
-        stay = world.stay
-        training = 0 if stay is None else stay.training_index
+        membership = world.interim_membership
+        training = 0 if membership is None else membership.training_index
         _evaluations[training] += 1
         self._point = f"evaluation {_evaluations[training]}"
-        if stay is None:
+        if membership is None:
             self.are_real = self._prepare_before_training(model)
         else:
-            self.are_real = stay.has_state and len(stay.worker_ids) == world.job_size
-        weights = early_weights.digest_of(model) if self.are_real and stay is not None and model is not None else 0
+            self.are_real = membership.has_state and len(membership.worker_ids) == world.job_size
+        weights = (
+            early_weights.digest_of(model) if self.are_real and membership is not None and model is not None else 0
+        )
         if (of_ranks := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
             return seed
         if any(start[1:] != of_ranks[0][1:] for start in of_ranks):  # compares data and weights
@@ -122,10 +124,10 @@ class OutsideRanks:
 
         If the main worker has failed, the next worker becomes rank 0, or a successor gets the state.
         """
-        if self.are_real or not self._point or (stay := world.stay) is None:
+        if self.are_real or not self._point or (membership := world.interim_membership) is None:
             return
-        if stay.has_state:
-            main_tasks.takes_lead(stay)
+        if membership.has_state:
+            main_tasks.takes_lead(membership)
         role.pass_point(self._point)
         self._point = ""
         self.rank = world.rank
@@ -135,5 +137,7 @@ class OutsideRanks:
 
         A replay computes all ranks, so the numbers that a single rank has read don't fit there.
         """
-        state = stay.engine_state if self._has_met and (stay := world.stay) is not None else None
+        state = (
+            membership.engine_state if self._has_met and (membership := world.interim_membership) is not None else None
+        )
         return state.replay.unrecorded() if isinstance(state, BetweenTrainings) else nullcontext()

@@ -60,7 +60,7 @@ def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
         return _stage_in(loop)
     if job.member.has_finished:
         return Stage.AFTER_TRAINING if world.are_all_after_training else None
-    is_first_training = job.member.stay is None
+    is_first_training = job.member.interim_membership is None
     can_meet = is_first_training and arrival.has_one_node() and arrival.first_folder() is not None
     return Stage.BEFORE_TRAINING if can_meet and will_have_real_ranks(training) else None
 

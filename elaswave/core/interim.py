@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Stay:
+class InterimMembership:
     """A process's membership in the job between two trainings of its script; if it fails there, it is replaced."""
 
     training_index: int
@@ -55,20 +55,20 @@ class Stay:
         return next(filter(view.member, self.successors), None) == self.client.worker_id
 
 
-_stay: Stay | None = None
+_membership: InterimMembership | None = None
 _end_open_training: Callable[[], None] | None = None
 _is_exiting = False
 
 
-def begin_stay(stay: Stay) -> None:
+def begin_interim(membership: InterimMembership) -> None:
     """Keep this process a member of the job after a training, until the next training or the script's end."""
-    global _stay
-    stay.client.report_training_ended()
+    global _membership
+    membership.client.report_training_ended()
     # The member's own callback would keep the finished training in memory.
-    stay.client.on_view = partial(_note_view, stay.views, stay.mesh)
-    stay.mesh.watcher = None
-    _stay = stay
-    this_worker.has_finished = stay.has_state
+    membership.client.on_view = partial(_note_view, membership.views, membership.mesh)
+    membership.mesh.watcher = None
+    _membership = membership
+    this_worker.has_finished = membership.has_state
     leave_at_exit()
 
 
@@ -78,23 +78,23 @@ def _note_view(views: WorkerViews, mesh: Mesh, view: View) -> None:
         mesh.interrupt(interrupting_epoch)
 
 
-def current_stay() -> Stay | None:
+def interim_membership() -> InterimMembership | None:
     """Return this process's membership between two trainings; None outside of that time, and in a forked child."""
-    return _stay if _stay is not None and _stay.pid == os.getpid() else None
+    return _membership if _membership is not None and _membership.pid == os.getpid() else None
 
 
 def next_training() -> int:
     """Return the index of the training that the script begins next; ask this outside of a training."""
-    return 0 if (stay := current_stay()) is None else stay.training_index
+    return 0 if (membership := interim_membership()) is None else membership.training_index
 
 
-def end_stay() -> Stay | None:
+def end_interim() -> InterimMembership | None:
     """End this process's membership between trainings, and return it; None if there is none."""
-    global _stay
-    stay = current_stay()
-    if stay is not None:
-        _stay = None
-    return stay
+    global _membership
+    membership = interim_membership()
+    if membership is not None:
+        _membership = None
+    return membership
 
 
 def leave_at_exit(end_open_training: Callable[[], None] | None = None) -> None:
@@ -122,8 +122,8 @@ def _leave_job() -> None:
     except BaseException as error:
         exit_report.exit_with(error)  # Python swallows errors that are raised at exit
         raise
-    if (stay := end_stay()) is not None:
-        if stay.has_state:
-            stay.client.finish()
-        stay.mesh.close()
-        stay.client.close()
+    if (membership := end_interim()) is not None:
+        if membership.has_state:
+            membership.client.finish()
+        membership.mesh.close()
+        membership.client.close()
