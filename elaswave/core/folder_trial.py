@@ -102,14 +102,14 @@ class FolderTrial:
 
     def __init__(self, member: "Member") -> None:
         self._member = member
-        self._trial_folders: dict[Path, TrialFolder] = {}
+        self._folders: dict[Path, TrialFolder] = {}
         self._marks: list[Path] = []
         self._closing = threading.Event()
         self._watcher: threading.Thread | None = None
 
-    def add(self, trial_folder: TrialFolder) -> None:
+    def add(self, folder: TrialFolder) -> None:
         """Add a folder to be tried. Call this before the first step."""
-        self._trial_folders[trial_folder.path] = trial_folder
+        self._folders[folder.path] = folder
 
     def run(self, group: Group | None, *, writes: bool) -> None:
         """Check that each node can write to the folders, and sees the files of the others.
@@ -151,13 +151,13 @@ class FolderTrial:
     def _all_folders(self) -> list[TrialFolder]:
         """Return the folders to test before the first step: the added ones, the checkpoints', and the run folder."""
         member = self._member
-        trial_folders = [*self._trial_folders.values()]
+        to_try = [*self._folders.values()]
         if member.checkpoints.are_on and (folder := member.checkpoints.folder) is not None:
-            trial_folders.append(TrialFolder(folder, "checkpoint.folder", is_needed=True, marks=folder))
+            to_try.append(TrialFolder(folder, "checkpoint.folder", is_needed=True, marks=folder))
         if member.run_folder is not None:
             marks = member.run_folder if member.checkpoints.keeps_only_last else None
-            trial_folders.append(TrialFolder(member.run_folder, "run.folder", marks=marks))
-        return trial_folders
+            to_try.append(TrialFolder(member.run_folder, "run.folder", marks=marks))
+        return to_try
 
     def _try_folders(self, *, has_writer: bool, leaves_marks: bool) -> list[Finding]:
         """Test in a thread what this node can do in each folder; return the findings that are ready in `ANSWER_S`.
@@ -165,19 +165,17 @@ class FolderTrial:
         `has_writer`: a worker of this node has state to save. `leaves_marks`: write a small file there for another node
         to look for.
         """
-        trial_folders = self._all_folders()
+        to_try = self._all_folders()
         findings = list[Finding]()
         whereabouts = self._member.client.node_id, self._host
 
         def try_each() -> None:
             with write_sandbox.outside_of_sandbox():  # a resumed run replays its steps in there
-                for trial_folder in trial_folders:
-                    abilities = storage.try_folder(trial_folder.path)
-                    mark = self._write_marker_file(trial_folder.marks) if leaves_marks else ""
-                    is_needed = trial_folder.is_needed and has_writer
-                    findings.append(
-                        Finding(*whereabouts, str(trial_folder.path), trial_folder.setting, is_needed, mark, abilities)
-                    )
+                for folder in to_try:
+                    abilities = storage.try_folder(folder.path)
+                    mark = self._write_marker_file(folder.marks) if leaves_marks else ""
+                    is_needed = folder.is_needed and has_writer
+                    findings.append(Finding(*whereabouts, str(folder.path), folder.setting, is_needed, mark, abilities))
 
         thread = threading.Thread(target=try_each, name="folder trial", daemon=True)
         thread.start()
@@ -241,13 +239,9 @@ class FolderTrial:
         Nodes may have different paths for one folder. A framework's unsharded checkpoints need no common folder.
         """
         mark = Path(finding.mark)
-        trial_folders = self._all_folders()
-        paths = [
-            trial_folder.marks / mark.name
-            for trial_folder in trial_folders
-            if trial_folder.marks and trial_folder.setting == finding.setting
-        ]
-        if not finding.is_needed or any(str(trial_folder.path) == finding.folder for trial_folder in trial_folders):
+        to_try = self._all_folders()
+        paths = [folder.marks / mark.name for folder in to_try if folder.marks and folder.setting == finding.setting]
+        if not finding.is_needed or any(str(folder.path) == finding.folder for folder in to_try):
             paths.append(mark)
         return any(os.path.exists(path) for path in paths if not folders.is_remote(path))
 

@@ -263,10 +263,10 @@ class Referee:
             evidence: this worker's results from repeating the batch; None if it has no batches.
             may_have_other_causes: a wrong result here needn't be the processor's fault, as on the main worker.
         """
-        own_row = evidence and [
-            evidence.team,
-            asdict(self._testify(evidence, may_have_other_causes=may_have_other_causes)),
-        ]
+        own_row = None
+        if evidence is not None:
+            testimony = self._testify(evidence, may_have_other_causes=may_have_other_causes)
+            own_row = [evidence.team, asdict(testimony)]
         # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
         teams = dict[str, list[Testimony]]()
         for team, facts in filter(None, workers.gather("testifies", own_row)):

@@ -164,11 +164,8 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
             return Verdict(Cause.KERNEL, _ids(dissenters))
     verdict = judge_unproved(_ids(dissenters), strikes, len(testimonies))
     suspect = dissenters[0]
-    if (
-        verdict.cause is Cause.PROCESSOR
-        and suspect.may_have_other_causes
-        and suspect.divergence is not Divergence.RESULT
-    ):
+    is_doubtful = suspect.may_have_other_causes and suspect.divergence is not Divergence.RESULT
+    if verdict.cause is Cause.PROCESSOR and is_doubtful:
         is_patient = len(strikes[suspect.worker_id]) < STRIKES_UNPROVED
         return Verdict(Cause.ONCE if is_patient else Cause.SCRIPT, verdict.suspects)
     return verdict

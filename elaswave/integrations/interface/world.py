@@ -353,9 +353,8 @@ class World:
             return self.rank
         self.collectives.knows_rank = True
         self.collectives.has_all_batches = False
-        if (
-            arrival.is_spare() and self.loop is None and self.interim_membership is None
-        ):  # the script may store its rank
+        # The script may store its rank.
+        if arrival.is_spare() and self.loop is None and self.interim_membership is None:
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
 
@@ -472,11 +471,8 @@ class World:
         """The number of ranks that reach this place outside of batches, including those that are being replaced."""
         if (loop := self.loop) is not None:
             return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
-        return (
-            arrival.launched_workers()
-            if (membership := self.interim_membership) is None
-            else len(membership.worker_ids)
-        )
+        membership = self.interim_membership
+        return arrival.launched_workers() if membership is None else len(membership.worker_ids)
 
     # -- collectives -------------------------------------------------------------------------------------------
 

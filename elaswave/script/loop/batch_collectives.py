@@ -220,9 +220,8 @@ class BatchCollectives:
         if batch is None:
             return None
         name = call.partition(" ")[0]
-        place = RoundPosition(
-            -self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun
-        )
+        round_number = -self._num_pauses if batch.is_between_rounds else batch.number // size
+        place = RoundPosition(round_number, precedes_batch=not batch.has_begun)
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
         self._own_round_size = size
         self.has_called |= batch.has_begun

@@ -138,19 +138,15 @@ class MainTasks:
 
     def takes_lead(self, membership: InterimMembership) -> bool:
         """Return whether this worker acts as the main one after a training; it does once all before it are gone."""
-        if (
-            next(filter(membership.client.newest_view.member, membership.successors), None)
-            == membership.client.worker_id
-        ):
+        client = membership.client
+        if next(filter(client.newest_view.member, membership.successors), None) == client.worker_id:
             self._leads_after_training = membership.training_index
         return self._leads(membership)
 
     def _leads(self, membership: InterimMembership) -> bool:
         """Return whether this worker was the main one when the last training ended, or has taken over since."""
-        return (
-            membership.successors[0] == membership.client.worker_id
-            or self._leads_after_training == membership.training_index
-        )
+        was_main = membership.successors[0] == membership.client.worker_id
+        return was_main or self._leads_after_training == membership.training_index
 
     def _defers(self, view: View) -> bool:
         """Return whether another process does the main worker's tasks, or will."""
@@ -270,11 +266,8 @@ class MainTasks:
 
         That code may need the successor even if it doesn't ask for the main worker, so nobody must end the job before.
         """
-        if (
-            (membership := interim_membership()) is not None
-            and membership.has_state
-            and membership.client.newest_view.successor is not None
-        ):
+        membership = interim_membership()
+        if membership is not None and membership.has_state and membership.client.newest_view.successor is not None:
             self._wait_for_main(do_all_wait=True)
         self.pass_point("the end of the training")
 
@@ -394,9 +387,8 @@ class MainTasks:
         """Release the workers that wait for the main worker, as they must come to the meeting, too."""
         route = _route_after(membership)
         if route.main_id == membership.client.worker_id:
-            self._announcer.announce(
-                membership.mesh, [*membership.mesh.links], REACHED_TAG, self._section_after(membership)
-            )
+            section = self._section_after(membership)
+            self._announcer.announce(membership.mesh, [*membership.mesh.links], REACHED_TAG, section)
         relay(membership.mesh, route)
 
     def _section_after(self, membership: InterimMembership) -> bytes:
@@ -508,9 +500,9 @@ class MainTasks:
             if candidate_id == client.worker_id:
                 self._leads_after_training = membership.training_index
                 return
-            while not (is_answered := wait.is_answered(_route_after(membership))) and client.newest_view.member(
-                candidate_id
-            ):
+            while not (is_answered := wait.is_answered(_route_after(membership))):
+                if not client.newest_view.member(candidate_id):
+                    break
                 self.meetings(membership).release_neighbours()
                 if client.newest_view.successor is not None:  # the job must not end before it has
                     deadline = Deadline(deadline.timeout_s)

@@ -53,9 +53,8 @@ class Knowledge(NamedTuple):
 
     def with_result(self, result: Result) -> "Knowledge":
         """Return this knowledge with a certain result for the first collective that had none."""
-        return Knowledge(
-            [*self.results[: self.num_certain], result, *self.results[self.num_certain + 1 :]], self.num_certain + 1
-        )
+        index = self.num_certain
+        return Knowledge([*self.results[:index], result, *self.results[index + 1 :]], num_certain=index + 1)
 
 
 def copy_of(value: Any) -> Any:
@@ -125,9 +124,8 @@ class Attempt:
         except _Unanswered:
             pass
         except Exception:
-            if (
-                len(self.calls) <= self.knowledge.num_certain
-            ):  # else a guess may be the cause, which the next pass shows
+            # Beyond the certain results a guess may be the cause, which the next pass shows.
+            if len(self.calls) <= self.knowledge.num_certain:
                 raise
         return Report(self.calls, False)
 

@@ -146,9 +146,8 @@ class Regrouping:
         loop = self._loop
         before = loop.status.main_id
         membership = self._member.interim_membership
-        begins_later_training = (
-            not before and membership is not None and membership.has_state
-        )  # new workers weren't in the last
+        was_in_last_training = membership is not None and membership.has_state
+        begins_later_training = not before and was_in_last_training
         earlier_mains = membership.successors if membership is not None and begins_later_training else (before,)
         loop.status.main_id = self.main_among(self._workers.ids, *earlier_mains)
         if before not in ("", loop.status.main_id) and loop.is_main:

@@ -63,9 +63,8 @@ class OutsideRanks:
             self.are_real = self._prepare_before_training(model)
         else:
             self.are_real = membership.has_state and len(membership.worker_ids) == world.job_size
-        weights = (
-            early_weights.digest_of(model) if self.are_real and membership is not None and model is not None else 0
-        )
+        compares_weights = self.are_real and membership is not None
+        weights = early_weights.digest_of(model) if compares_weights and model is not None else 0
         if (of_ranks := self.exchange("the start of an evaluation", [seed, data, weights])) is None:
             return seed
         if any(start[1:] != of_ranks[0][1:] for start in of_ranks):  # compares data and weights
@@ -137,7 +136,6 @@ class OutsideRanks:
 
         A replay computes all ranks, so the numbers that a single rank has read don't fit there.
         """
-        state = (
-            membership.engine_state if self._has_met and (membership := world.interim_membership) is not None else None
-        )
+        membership = world.interim_membership
+        state = membership.engine_state if self._has_met and membership is not None else None
         return state.replay.unrecorded() if isinstance(state, BetweenTrainings) else nullcontext()
