@@ -12,7 +12,7 @@ from torch.distributed import device_mesh
 
 from elaswave.base.internals import NUMPY_INTERNALS, PYTHON_INTERNALS, TORCH_INTERNALS
 from elaswave.config import Config
-from elaswave.core import joining, session, stay
+from elaswave.core import interim, joining, session
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
 from elaswave.engines.selection import (
@@ -74,9 +74,9 @@ def join(
     session.connect_to_launcher()
     for internals in (PYTHON_INTERNALS, NUMPY_INTERNALS, TORCH_INTERNALS):
         internals.check()
-    config = with_launcher_settings(config or Config(), os.environ, stay.next_training())
+    config = with_launcher_settings(config or Config(), os.environ, interim.next_training())
     config = checkpoint_folder_without_launcher(config, os.environ, sys.argv[0])
-    session.check_resume(config, stay.next_training())
+    session.check_resume(config, interim.next_training())
     recorder = session.open_recorder(config, loggers, callbacks)
     return connect_job(config, recorder=recorder, probe=open_probe(recorder))
 
@@ -137,7 +137,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         is_main = self.member.engine.is_main
         if is_main is not None:
             return is_main
-        if member.view is None or (member.stay is not None and type(member.engine) is Engine):
+        if member.view is None or (member.interim_membership is not None and type(member.engine) is Engine):
             return member.starts_as_main
         if member.lacks_main_setup and not member.has_finished:
             return False  # all restart before the next step

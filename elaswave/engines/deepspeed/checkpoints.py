@@ -118,7 +118,7 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
             return _write_common_state(unfinished, parameters, engine, kept.scalars[step], step)
 
         checkpoints.write(step, complete, SYSTEM.monotonic() - started_s)
-    checkpoints.settle(group, member.config.elasticity.collective_timeout_s / 2)
+    checkpoints.finish_saves(group, member.config.elasticity.collective_timeout_s / 2)
 
 
 def _write_common_state(

@@ -88,7 +88,7 @@ class ShardSaver:
             else:
                 self._save(member.step)
             self.await_arrival()
-            self._checkpoints.settle(member.world(), timeout_s)
+            self._checkpoints.finish_saves(member.world(), timeout_s)
 
     def _lacks_shared_folder(self, timeout_s: float) -> bool:
         """Return whether the workers would write their parts of the last checkpoint to run folders that aren't shared.

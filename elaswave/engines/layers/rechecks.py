@@ -197,7 +197,7 @@ class LayersRechecks:
             *repeated, logged = (digests[team] for digests in rounds)
             evidence = Evidence(earlier=earlier, repeated=repeated, log=log, logged=logged, team=str(team))
         is_shared = team is not None and len(tasks[team].legs) > 1
-        return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, needs_proof=is_shared)
+        return self.referee.hold_inquiry(self._members, tasks[0].micro_batch, evidence, may_have_other_causes=is_shared)
 
     def _task_of_each_team(self) -> list[Task]:
         """Return tasks that share no member, so that separate pipelines can compute the same micro-batch.

@@ -177,7 +177,7 @@ class ShardSaver(checkpoints.StateSaver):
 
     def settle_script_checkpoints(self) -> None:
         """Wait until each checkpoint of the script's framework is complete or has failed; all members call this."""
-        self._of_script.settle(self._group, self.timeout_s)
+        self._of_script.finish_saves(self._group, self.timeout_s)
 
     def wait(self) -> None:
         super().wait()
@@ -193,7 +193,7 @@ class ShardSaver(checkpoints.StateSaver):
         if self._member.has_finished:
             writer.tell_own_problems()
         else:
-            writer.settle(self._group, self.timeout_s)
+            writer.finish_saves(self._group, self.timeout_s)
         if writer.last_failure:
             raise OSError(writer.last_failure)
 

@@ -46,7 +46,7 @@ class ServedCheck:
         """
         engine = self._engine
         loop = self._loop
-        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.size
+        has_framework = loop.kind.driver is Driver.FRAMEWORK or loop.ranks.sharded.size or loop.collectives.are_called
         # the script counts something, such as tokens, over all batches first
         counts_first = loop.present_step is not None and loop.present_step._count_of is not None
         has_buckets = any(isinstance(unit, Bucket) for _, unit in engine.kept.units)
