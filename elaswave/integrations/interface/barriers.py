@@ -54,16 +54,16 @@ class Barriers:
         elif self._world.imitated is not None:
             self._world.imitated.gather("barrier", None)
         elif loop is None:
-            if (stay := self._world.stay) is None:
-                self._pass_barrier()
-            elif stay.has_state:  # this worker has the trained state
-                main_tasks.meetings(stay).barrier()
+            if (membership := self._world.interim_membership) is None:
+                self._try_to_meet()
+            elif membership.has_state:  # this worker has the trained state
+                main_tasks.meetings(membership).barrier()
         elif self._meets_real_ranks():
             pass  # that call has waited already
         elif self._world.is_in_real_batch:
             self._role.end_main_tasks()
             self.wait_for_workers()
-        elif loop.status.is_computing or (loop.is_in_step and loop.script.visible_every):
+        elif loop.status.is_computing or (loop.is_in_step and loop.script.is_batchwise):
             self._role.claim_main_task()
             self._role.end_main_tasks()
             self.wait_for_workers()
@@ -74,21 +74,21 @@ class Barriers:
         """Serve a barrier that comes through a framework's function, such as `wait_for_everyone`.
 
         If the script has called that function, wait for all workers. If the framework itself has, wait only where
-        `_pass_barrier` does: the adapter orders that work already, and a new worker may come there alone.
+        `_try_to_meet` does: the adapter orders that work already, and a new worker may come there alone.
         """
         caller = successor.find_caller(1, relays_barrier)
         if caller is None or not is_framework(caller):
             self.meet()
         elif not self._are_skipped:
-            self._pass_barrier()
+            self._try_to_meet()
 
     def meet(self) -> None:
         """Wait for all workers, whoever calls, unless barriers are `skipped`."""
-        if not (self._are_skipped or self._pass_barrier()):
+        if not (self._are_skipped or self._try_to_meet()):
             self.wait_for_workers()
 
-    def _pass_barrier(self) -> bool:
-        """Pass a barrier, which ends the main worker's tasks, and return whether all workers have met in it.
+    def _try_to_meet(self) -> bool:
+        """End the main worker's tasks at a barrier, and return whether all workers have met in it.
 
         They meet before the first training, in a framework's evaluation, and while each has its own rank. Otherwise the
         caller must wait for them, if it needs to.
@@ -97,7 +97,7 @@ class Barriers:
             self._world.imitated.gather("barrier", None)
             return True
         self._role.end_main_tasks()
-        is_before = self._world.loop is None and self._world.stay is None
+        is_before = self._world.loop is None and self._world.interim_membership is None
         if is_before and hidden_variables and self._world.place is Place.OUTSIDE and not main_tasks.is_alone:
             self._before.barrier(self._role.job)
             return True
@@ -112,14 +112,14 @@ class Barriers:
         if self._is_in_turn or self._are_skipped:
             yield
             return
-        if not is_first and not self._pass_barrier():
+        if not is_first and not self._try_to_meet():
             self.wait_for_workers(patience_s)
         self._is_in_turn = True
         try:
             yield
         finally:
             self._is_in_turn = False
-        if is_first and not self._pass_barrier():
+        if is_first and not self._try_to_meet():
             self.wait_for_workers()
 
     def meet_in_batch(self) -> bool:
@@ -145,8 +145,8 @@ class Barriers:
             return
         if (loop := self._world.loop) is not None:
             exchange.barrier_in_training(loop)
-        elif (stay := self._world.stay) is not None and stay.has_state:
-            main_tasks.meetings(stay).barrier(patience_s)
+        elif (membership := self._world.interim_membership) is not None and membership.has_state:
+            main_tasks.meetings(membership).barrier(patience_s)
 
     def _meets_real_ranks(self) -> bool:
         """Wait for all ranks, outside of batches and while each has its own worker; return whether they have met.

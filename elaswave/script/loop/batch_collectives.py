@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 
-class Place(NamedTuple):
+class RoundPosition(NamedTuple):
     """The round in which a collective is called, and whether that is before the work of its batch.
 
     With `precedes_batch` it comes behind the backward pass of the batch before, or in a hook that runs once in a step.
@@ -47,14 +47,15 @@ class OpenBatch:
     has_begun: bool = False
     is_cut_short: bool = False
     is_between_rounds: bool = False
-    attempts: dict[Place, Attempt] = field(default_factory=dict)
+    attempts: dict[RoundPosition, Attempt] = field(default_factory=dict)
 
 
 class BatchCollectives:
     """Answers the collectives in a step's batches, and decides whether wrong guesses need a further pass.
 
     Attributes:
-        size: the world size, once all workers know that batches call collectives; 0 before.
+        round_size: the number of ranks in these collectives, once all workers know that batches call any; 0 before.
+            The calls say it, not `LoopKind`, as a loop over `job.steps` may call a framework's collectives, too.
         were_imitated: the release that has written the checkpoint of this run only imitated these collectives.
         has_called: the present batch has called a collective.
         has_guessed: a batch of the present pass has got a guess.
@@ -62,16 +63,16 @@ class BatchCollectives:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.size = 0
+        self.round_size = 0
         self.were_imitated = False
         self.has_called = False
         self.has_guessed = False
         self._are_of_script = False  # the script's own code calls collectives, and may keep their results
-        self._own_size = 0  # like `size`, but as seen by this worker alone
+        self._own_round_size = 0  # like `round_size`, but as seen by this worker alone
         self._has_script_called = False  # like `_are_of_script`, but as seen by this worker alone
         self._stored_ranks = StoredRanks(loop)
         self._batch: OpenBatch | None = None
-        self._knowledge = dict[Place, Knowledge]()
+        self._knowledge = dict[RoundPosition, Knowledge]()
         self._reports = dict[int, Report]()  # of this worker's own batches, by number
         self._has_guessed_wrong = False  # in any pass
         self._is_repeated = False
@@ -84,12 +85,17 @@ class BatchCollectives:
     # -- the course of a pass ----------------------------------------------------------------------------------
 
     @property
-    def row_size(self) -> int:
-        """The number of consecutive batches of which the script's variables show only one; see `Script.begin_pass`.
+    def are_called(self) -> bool:
+        """Whether all workers know that batches call collectives."""
+        return self.round_size > 0
 
-        It is the world size if the script's own code calls collectives in batches, and otherwise 1.
+    @property
+    def row_size(self) -> int:
+        """The number of consecutive batches that give the script the same results of collectives.
+
+        It is `round_size` if the script's own code calls collectives in batches, and otherwise 1.
         """
-        return self.size if self._are_of_script else 1
+        return self.round_size if self._are_of_script else 1
 
     @contextmanager
     def computing(self, number: int, *, is_own: bool) -> Iterator[None]:
@@ -138,7 +144,7 @@ class BatchCollectives:
         """
         loop = self._loop
         is_first = not self._is_repeated and self._failed_at != loop.workers.agreements
-        lacks_workers = len(loop.workers.ids) != self.size * loop.assignment.partners
+        lacks_workers = len(loop.workers.ids) != self.round_size * loop.assignment.partners
         return (
             self._has_guessed_wrong
             and self._batch is not None
@@ -156,7 +162,7 @@ class BatchCollectives:
         self._batch.is_cut_short = self.has_called
         return self.has_called
 
-    def begin_anew(self, knowledge: Mapping[Place, Knowledge] | None = None) -> None:
+    def begin_anew(self, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
         """Forget the calls of this pass, as its batches are computed again.
 
         `knowledge` is what `review` has returned, if a wrong guess is the reason.
@@ -214,17 +220,18 @@ class BatchCollectives:
         if batch is None:
             return None
         name = call.partition(" ")[0]
-        place = Place(-self._num_pauses if batch.is_between_rounds else batch.number // size, not batch.has_begun)
+        round_number = -self._num_pauses if batch.is_between_rounds else batch.number // size
+        place = RoundPosition(round_number, precedes_batch=not batch.has_begun)
         attempt = batch.attempts.setdefault(place, Attempt(batch.number % size, size, Knowledge()))
-        self._own_size = size
+        self._own_round_size = size
         self.has_called |= batch.has_begun
-        while len(attempt.calls) == self._known(place).settled and self._can_exchange(batch, size):
+        while len(attempt.calls) == self._known(place).num_certain and self._can_exchange(batch, size):
             if (values := self._exchange(name, value)) is not None:
                 self._knowledge[place] = self._known(place).with_result(Result(name, values))
         known = self._known(place)
         is_repetition = self._has_results and batch.has_begun and not batch.is_own
-        attempt.knowledge = known._replace(settled=len(known.results)) if is_repetition else known
-        if len(attempt.calls) >= attempt.knowledge.settled:
+        attempt.knowledge = known._replace(num_certain=len(known.results)) if is_repetition else known
+        if len(attempt.calls) >= attempt.knowledge.num_certain:
             if not batch.has_begun:
                 return None
             self.has_guessed |= batch.is_own
@@ -246,7 +253,7 @@ class BatchCollectives:
         """Whether the present batch is no part of the step, and only fills its last round."""
         return self._batch is not None and self._batch.number not in self._loop.assignment.all_batches
 
-    def _known(self, place: Place) -> Knowledge:
+    def _known(self, place: RoundPosition) -> Knowledge:
         return self._knowledge.get(place, Knowledge())
 
     def _can_exchange(self, batch: OpenBatch, size: int) -> bool:
@@ -272,7 +279,7 @@ class BatchCollectives:
         if batch.has_begun:
             return True
         has_worked_in_round = self._pauses_before_work == self._num_pauses
-        is_shown = not loop.script.will_put_back if loop.script.visible_every else not has_worked_in_round
+        is_shown = not loop.script.will_put_back if loop.script.is_batchwise else not has_worked_in_round
         return is_shown and not (self._is_repeated or loop.ranks.size)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:
@@ -301,12 +308,12 @@ class BatchCollectives:
     def report(self) -> list[Any] | None:
         """Return this worker's input to `review`; None if it knows of no collectives in batches."""
         has_guesses = any(call.answer != CERTAIN for report in self._reports.values() for call in report.calls)
-        size = self.size or self._own_size
+        size = self.round_size or self._own_round_size
         if not size:
             return None
         return [size, self._has_script_called, has_guesses, self._stored_ranks.report(), self._has_results]
 
-    def review(self, reports: Sequence[Any]) -> dict[Place, Knowledge] | None:
+    def review(self, reports: Sequence[Any]) -> dict[RoundPosition, Knowledge] | None:
         """Check the guessed results of this pass's collectives against the true values, given each worker's `report`.
 
         Returns what is known for a further pass if the batches must be computed again; otherwise None. Collective;
@@ -318,7 +325,7 @@ class BatchCollectives:
         self._stored_ranks.review(stored_ranks)
         has_shown_too_much = any(of_script) and any(guessed) and not self._are_of_script
         self._learn(max(sizes), any(of_script))
-        knowledge = self._settle_rounds() if any(guessed) else {}
+        knowledge = self._gather_round_results() if any(guessed) else {}
         self._has_results = True
         is_wrong = not all(known.is_final for known in knowledge.values())
         self._has_guessed_wrong |= is_wrong
@@ -328,10 +335,10 @@ class BatchCollectives:
         return None
 
     def _learn(self, size: int, are_of_script: bool) -> None:
-        self.size = max(self.size, size)
+        self.round_size = max(self.round_size, size)
         self._are_of_script |= are_of_script
 
-    def _settle_rounds(self) -> dict[Place, Knowledge]:
+    def _gather_round_results(self) -> dict[RoundPosition, Knowledge]:
         """Gather the calls of all batches, and return each round's results and how many are certain. Collective."""
         loop = self._loop
         own = {
@@ -341,20 +348,20 @@ class BatchCollectives:
         for of_worker in states.all_gather(loop.workers.group, own, loop.member.device):
             for number, (calls, finished) in of_worker.items():
                 reports[number] = Report([*map(Call._make, calls)], finished)
-        knowledge = dict[Place, Knowledge]()
-        for first in loop.assignment.all_batches[:: self.size]:
-            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.size)]
-            knowledge[Place(first // self.size)] = after_pass(of_round)
+        knowledge = dict[RoundPosition, Knowledge]()
+        for first in loop.assignment.all_batches[:: self.round_size]:
+            of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]
+            knowledge[RoundPosition(first // self.round_size)] = after_pass(of_round)
         return knowledge
 
     # -- members come and go -----------------------------------------------------------------------------------
 
     def state(self) -> list[Any]:
         """Return what new members, and the other members in a recovery, must know about these collectives."""
-        return [self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
+        return [self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at]
 
     def load(self, state: Sequence[Any]) -> None:
-        self.size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
+        self.round_size, self._are_of_script, self._has_guessed_wrong, self._failed_at = state
 
     def recover(self, of_members: Sequence[Sequence[Any]]) -> None:
         """Merge the `state` of all members after a failure.
@@ -370,14 +377,14 @@ class BatchCollectives:
 
     def log(self) -> list[Any]:
         """Return the certain results of the present pass, for a real rank that lacks some."""
-        settled = ((place, known.results[: known.settled]) for place, known in self._knowledge.items())
-        return [[*place, *result] for place, results in settled for result in results]
+        certain = ((place, known.results[: known.num_certain]) for place, known in self._knowledge.items())
+        return [[*place, *result] for place, results in certain for result in results]
 
     def adopt_log(self, log: Sequence[Any]) -> None:
         """Replace the known results of this pass's collectives by those of another worker's `log`."""
         self._knowledge = {}
         for number, precedes_batch, name, values in log:
-            place = Place(number, precedes_batch)
+            place = RoundPosition(number, precedes_batch)
             self._knowledge[place] = self._known(place).with_result(Result(name, values))
 
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, note_finished
+from elaswave.core.interim import InterimMembership, begin_interim
 from elaswave.core.joining import take_rank
-from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
+from elaswave.core.waiting import poll_peers
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.launch.worker.node_client import NodeClient
@@ -21,7 +22,7 @@ from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.status import Stage
-from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.loop.succession import leader
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import Changes
@@ -60,7 +61,7 @@ class BoundaryReport(NamedTuple):
     sharded_variables: Any
     has_evaluated: Any
     main_values: Any
-    is_takeover_unsettled: Any
+    needs_variable_sync: Any
     steering_finding: Any
 
 
@@ -271,12 +272,12 @@ class Boundaries:
             sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
             main_values=loop.status.main_id == workers.own_id and changed_values,
-            is_takeover_unsettled=loop.ranks.takeover.report(),
+            needs_variable_sync=loop.ranks.takeover.report(),
             steering_finding=loop.ranks.steering.finding,
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
-        is_safe_point = snapshots is not None and snapshots.settle_meeting(of_all.rank_variables)
+        is_safe_point = snapshots is not None and snapshots.commit_meeting(of_all.rank_variables)
         self._awaits_main = any(of_all.awaits_main)
         loop.ranks.steering.learn(of_all.steering_finding)
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
@@ -286,21 +287,21 @@ class Boundaries:
             loop.admission.lacks_values = False
         if has_own_values:
             loop.ranks.sharded.review(of_all.sharded_variables)
-        if is_unsettled := any(of_all.is_takeover_unsettled):
-            loop.ranks.takeover.settle()
+        if needs_sync := any(of_all.needs_variable_sync):
+            loop.ranks.takeover.sync_variables()
         loop.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.rechecks.is_hurried:
             self._member.agreed_epoch = self._member.entered_epoch
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
         must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
-        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or is_unsettled
+        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or needs_sync
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(of_all.has_evaluated):
             loop.comparison.follow_evaluation()
         if must_inspect and snapshots is not None and not is_safe_point:  # a replay may skip all that lies before
-            snapshots.settle_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
+            snapshots.commit_meeting(workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS)))
         if must_inspect:
             loop.inspector.inspect()
         return are_all_ready
@@ -334,9 +335,9 @@ class Boundaries:
             main_restart.between_steps(self._loop)
             if self._loop.is_main:
                 leader.invite(self._loop)
-            wait_a_moment(self._loop)
+            poll_peers(self._member)
         elif engine.must_wait_for_workers() or self._awaits_ranks():
-            wait_a_moment(self._loop)
+            poll_peers(self._member)
         elif self._had_news:
             return engine.agree()
         else:
@@ -455,7 +456,7 @@ class Boundaries:
             known_workers=workers.as_known_workers(),
             ready_signals=loop.admission.ready_signals,
         )
-        stay = Stay(
+        membership = InterimMembership(
             training_index=member.training_index + 1,
             client=member.client,
             mesh=member.mesh,
@@ -466,6 +467,6 @@ class Boundaries:
             has_state=workers.has_state,
             successors=(loop.status.main_id, *workers.ids),
         )
-        begin_stay(stay)
+        begin_interim(membership)
         member.stays_in_job = True
         member.has_finished = True

@@ -106,16 +106,16 @@ class Loop:
         """Create all parts of the loop for one training.
 
         If the script has trained before in this process, the journal and the known workers carry over from
-        `member.stay`, its membership between trainings.
+        `member.interim_membership`.
         """
         script_state = member.config.elasticity.script_state
-        if member.stay is None:
+        if member.interim_membership is None:
             replay = Replay(script_state, as_successor)
             between_trainings = BetweenTrainings(
                 replay=replay, changes=Changes(script_state), known_workers=KnownWorkers(), ready_signals={}
             )
         else:
-            between_trainings = member.stay.engine_state
+            between_trainings = member.interim_membership.engine_state
         self.member = member
         self.engine = engine
         self.kept = kept
@@ -513,8 +513,8 @@ class Loop:
             self.is_catching_up or self.status.is_silent or self.member.has_finished
         )
         takes_over_later = is_main and self.member.has_finished
-        is_for_real = is_training or takes_over_later or self.replay.is_for_real
-        return self.script.note_answer(is_main) if is_for_real else is_main
+        answer_counts = is_training or takes_over_later or self.replay.is_live
+        return self.script.note_answer(is_main) if answer_counts else is_main
 
     # -- used while the script computes ------------------------------------------------------------------------
 
@@ -526,6 +526,15 @@ class Loop:
             if self.status.index and self.request.epoch is None
             else self.cursor.seed
         )
+
+    @property
+    def row_size(self) -> int:
+        """The number of consecutive batches of which the script's variables show only one.
+
+        A script that gets its batches one by one sees one of each round. So it counts the same on each worker, also
+        when others are lost.
+        """
+        return self.kind.data_ranks if self.script.is_batchwise else self.collectives.row_size
 
     @property
     def must_check_determinism(self) -> bool:

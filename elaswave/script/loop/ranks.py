@@ -14,7 +14,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.base.log import worker_log
 from elaswave.core.ending import exit_status, let_leave
-from elaswave.core.waiting import wait_alone
+from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.batch_changes import BatchChanges
@@ -26,7 +26,7 @@ from elaswave.script.loop.repetitions import Repetitions
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step_copies import StepCopies
-from elaswave.script.loop.succession import leader, wait_a_moment
+from elaswave.script.loop.succession import leader
 from elaswave.script.loop.takeover import Takeover
 from elaswave.script.replay.rank_catch_up import RankCatchUp
 from elaswave.script.variables.own_values import Capture
@@ -168,7 +168,7 @@ class Ranks:
         with_state = self._loop.workers.ids
         if self.sharded.size and self.why_unshrinkable:
             return sorted(worker_ids, key=lambda worker_id: worker_id not in with_state)[: self.sharded.size]
-        needs_ranks = self.why_unshrinkable or self.steering.why_unshrinkable or self._loop.collectives.size
+        needs_ranks = self.why_unshrinkable or self.steering.why_unshrinkable or self._loop.collectives.are_called
         if not (self.are_real and (self.is_waiting or needs_ranks)):
             return [*worker_ids]
         wanted = {*range(self.size)} - {*map(self.rank_of, with_state)}
@@ -210,7 +210,7 @@ class Ranks:
         """Prepare for a loop of this kind, and track the variables of its ranks."""
         has_ranks = kind.driver is Driver.PREPARED_LOADER
         self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
-        self.sharded.begin_loop(kind.world_size if has_ranks else 0)
+        self.sharded.begin_loop(has_ranks=has_ranks)
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
@@ -362,7 +362,7 @@ class Ranks:
             return
         if loop.status.is_computing and loop.status.open_batch is not None:
             loop.gradients.open().discard_overlapped()
-        self.snapshots.settle([report["safe_point"] for report in reports])
+        self.snapshots.recover([report["safe_point"] for report in reports])
         newest = max(report["agreements"] for report in reports)
         lengths = [report["results"] if report["agreements"] == newest else 0 for report in reports]
         if min(lengths) < max(lengths):
@@ -384,7 +384,7 @@ class Ranks:
             with loop.replay.unrecorded():
                 while self.missing:
                     try:
-                        self._wait_a_moment(is_in_collective=is_in_collective)
+                        self._wait_one_round(is_in_collective=is_in_collective)
                     except PeerLost:
                         loop.workers.recover()
         finally:
@@ -420,9 +420,9 @@ class Ranks:
         loop = self._loop
         if main_tasks.awaits_successor(loop) and loop.is_main:
             leader.invite(loop)
-        wait_a_moment(loop)
+        poll_peers(loop.member)
 
-    def _wait_a_moment(self, *, is_in_collective: bool) -> None:
+    def _wait_one_round(self, *, is_in_collective: bool) -> None:
         """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll."""
         loop = self._loop
         member = loop.member
@@ -458,7 +458,7 @@ class Ranks:
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.size):
+        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.are_called):
             self._stop()
         if any(reasons_to_end):
             self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, reasons_to_end))}")

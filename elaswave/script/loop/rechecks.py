@@ -145,7 +145,7 @@ class Rechecks:
         """
         loop = self._loop
         ranks = loop.ranks
-        if ranks.repetitions.are_avoided or (loop.collectives.size and loop.script.visible_every):
+        if ranks.repetitions.are_avoided or (loop.collectives.are_called and loop.script.is_batchwise):
             return False
         return not ranks.are_own or (
             self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable
@@ -328,7 +328,9 @@ class Rechecks:
         own_team = loop.workers.group.rank // partners
         if (number := referee.docket.inquiry) is not None:
             evidence = None if self.pending else self._evidence(results[own_team][str(number)], own_team)
-            finding = referee.hold_inquiry(loop.workers, number, evidence, needs_proof=loop.is_main or partners > 1)
+            finding = referee.hold_inquiry(
+                loop.workers, number, evidence, may_have_other_causes=loop.is_main or partners > 1
+            )
             return (
                 referee.set_inquiry(loop.workers, None)
                 if finding is None

@@ -6,7 +6,7 @@ Where the script can't be set back to that point, all workers restart from it.
 """
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device import PendingRead
 from elaswave.base.log import worker_log
@@ -34,7 +34,7 @@ class Point(NamedTuple):
     rank: int
 
 
-class Place(NamedTuple):
+class StepBoundary(NamedTuple):
     """The loop and step at which the job has left the variables of its ranks, and the workers that it had then."""
 
     loop_index: int
@@ -65,15 +65,15 @@ class ShardedRanks:
         self.feeding_ids: Collection[int] = ()
         self.interruption: Interruption | None = None
         self.is_script_ahead = False
-        self._size = 0
+        self._has_ranks = False  # the present or last loop is over a prepared loader
         self._point: Point | None = None
-        self._place: Place | None = None  # where the job was at `_point`
-        self._arriving: Place | None = None  # where the next safe point lies, provided that its step counts
+        self._boundary: StepBoundary | None = None  # where the job was at `_point`
+        self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
         self._behind_step: tuple[Step, Capture] | None = None
         self._awaited_after = -1  # the step after which the job waits for missing ranks; -1 if none
 
-    def begin_loop(self, size: int) -> None:
-        self._size = size
+    def begin_loop(self, *, has_ranks: bool) -> None:
+        self._has_ranks = has_ranks
         if self.size:
             self._loop.gradients.is_determinism_checked = False
 
@@ -86,7 +86,8 @@ class ShardedRanks:
     def size(self) -> int:
         """The script's world size, until its next loop; 0 for any other kind of loop."""
         loop = self._loop
-        return self._size if not loop.engine.computes_alone and self._size > 1 and loop.replay.is_recorded else 0
+        size = loop.kind.world_size if self._has_ranks else 0
+        return size if not loop.engine.computes_alone and size > 1 and loop.replay.is_recorded else 0
 
     @property
     def are_complete(self) -> bool:
@@ -94,14 +95,14 @@ class ShardedRanks:
         return 0 < self.size == len(self._loop.workers.ids)
 
     @property
-    def _here(self) -> Place:
+    def _here(self) -> StepBoundary:
         loop = self._loop
-        return Place(loop.status.index, loop.member.step, loop.workers.ids)
+        return StepBoundary(loop.status.index, loop.member.step, loop.workers.ids)
 
     @property
     def _has_point_of_last_step(self) -> bool:
         """Whether the ranks' variables that this worker holds were left after the last step, and no earlier one."""
-        return self._place is not None and self._place._replace(worker_ids=self._loop.workers.ids) == self._here
+        return self._boundary is not None and self._boundary._replace(worker_ids=self._loop.workers.ids) == self._here
 
     # -- with the snapshot of a step, so that both count or neither ----------------------------------------------
 
@@ -137,7 +138,7 @@ class ShardedRanks:
             self._loop.ranks.snapshots.receive(rows)
             self._arriving = self._here
 
-    def _settle(self) -> None:
+    def _commit_or_drop_received(self) -> None:
         """Make the received variables the safe point if their step counts, or else drop them.
 
         Call this only once it is certain whether the last step counts.
@@ -148,12 +149,12 @@ class ShardedRanks:
             self._loop.ranks.snapshots.commit()
             self._note_point(arriving)
 
-    def _note_point(self, place: Place) -> None:
+    def _note_point(self, boundary: StepBoundary) -> None:
         """Record where the ranks have last left their variables (the safe point), and this worker's rank there."""
         point = self._loop.ranks.snapshots.point
         assert point is not None
-        self._point = Point(point.serial, place.step, place.worker_ids.index(self._loop.workers.own_id))
-        self._place = place
+        self._point = Point(point.serial, boundary.step, boundary.worker_ids.index(self._loop.workers.own_id))
+        self._boundary = boundary
 
     # -- between two steps -------------------------------------------------------------------------------------
 
@@ -164,8 +165,8 @@ class ShardedRanks:
         """
         if not self.size:
             return None
-        self._settle()
-        is_due = self.are_complete and self._place != self._here
+        self._commit_or_drop_received()
+        is_due = self.are_complete and self._boundary != self._here
         row = self._loop.ranks.snapshots.offer(Meeting.BETWEEN_STEPS) if is_due else None
         return [row, self._point and [*self._point], self._loop.member.has_committed_step, self.are_awaited]
 
@@ -198,7 +199,7 @@ class ShardedRanks:
             self._deal_out(changed_ranks, is_witness=self._point is not None and self._point.serial == newest.serial)
         if None in rows or has_awaited_start or (newest is not None and changed_ranks):
             rows = loop.workers.gather("leaves its variables", snapshots.offer(Meeting.BETWEEN_STEPS))
-        snapshots.settle_meeting(rows)
+        snapshots.commit_meeting(rows)
         self._note_point(self._here)
 
     def _deal_out(self, ranks: Sequence[int], *, is_witness: bool) -> None:
@@ -230,7 +231,7 @@ class ShardedRanks:
         """Give the first worker the variables of all ranks, for a checkpoint. Collective."""
         if not self.size:
             return
-        self._settle()
+        self._commit_or_drop_received()
         if self.are_complete:
             self._loop.ranks.snapshots.collect()
         else:
@@ -242,7 +243,7 @@ class ShardedRanks:
         Collective.
         """
         if self.size:
-            self._settle()
+            self._commit_or_drop_received()
             self._collect_safe_point()
             self.is_script_ahead = bool(self._loop.ranks.snapshots.for_checkpoint)
 
@@ -262,7 +263,7 @@ class ShardedRanks:
         If it can't, the reason is recorded in `interruption`.
         """
         loop = self._loop
-        if not self.size or self._place != self._here._replace(step=step.number - 1):
+        if not self.size or self._boundary != self._here._replace(step=step.number - 1):
             return True
         undo = loop.script.undo_of_step
         moved = undo.moved_iterators() if undo else {}
@@ -282,10 +283,14 @@ class ShardedRanks:
 
         Collective, when the survivors have their last snapshot. `reports` has the `interruption` of each.
         """
-        for step, why in filter(None, reports):
-            if step > self._loop.member.step:
-                self._loop.script.return_to_step()
-                self._restart_or_end(UNREPEATABLE.format(step=step, why=why))
+        loop = self._loop
+        for step, why_unrepeatable in filter(None, reports):
+            if step > loop.member.step:
+                loop.script.return_to_step()
+                why = UNREPEATABLE.format(step=step, why=why_unrepeatable)
+                if (num_coming := self._num_coming()) is None:
+                    loop.engine.save_and_end(f"{why}; and no replacement is coming")
+                loop.engine.save_and_restart(why, num_coming, needs_all=True)
 
     def before_collective(self) -> None:
         """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
@@ -295,12 +300,12 @@ class ShardedRanks:
         loop = self._loop
         if not self.size or loop.is_in_step:
             return
-        self._settle()
-        if self._place is not None and self._place.worker_ids == loop.workers.ids:
+        self._commit_or_drop_received()
+        if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
         if can_restart and (num_coming := self._num_coming()) is not None:
-            loop.engine.restart_from_snapshot(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
+            loop.engine.save_and_restart(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
 
     def begin_step(self) -> None:
         """Record whether the step has a worker for each rank.
@@ -308,14 +313,8 @@ class ShardedRanks:
         Saves and raises LaunchError if the wait for ranks was in vain, and the script can't go on without them.
         """
         self.had_all = self.are_complete
-        if self.are_awaited and (obstacle := self._loop.ranks.why_unshrinkable) is not None:
-            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {obstacle}")
-
-    def _restart_or_end(self, why: str) -> NoReturn:
-        """Save the last step and restart all workers from it, or raise LaunchError if not all ranks can restart."""
-        if (num_coming := self._num_coming()) is None:
-            self._loop.engine.save_and_end(f"{why}; and no replacement is coming")
-        self._loop.engine.restart_from_snapshot(why, num_coming, needs_all=True)
+        if self.are_awaited and (why := self._loop.ranks.why_unshrinkable) is not None:
+            self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
 
     def _num_coming(self) -> int | None:
         """Return the number of replacements that are no members yet. Collective.

@@ -278,8 +278,9 @@ class ReplayedSteps:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
+        stride = loop.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
         try:
-            for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
+            for number in range(0, len(step.batches), stride):
                 loop.assignment.current = number
                 loop.status.open_batch = number
                 loop.once.begin_stand_in()
@@ -294,7 +295,7 @@ class ReplayedSteps:
         Each optimizer needs a state that scripts may look at. Unless that is known, it steps once with gradients.
         """
         self._loop.ranks.catch_up.before_update()
-        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_for_real:
+        if id(optimizer) not in self._stepped_optimizers and not self._loop.ranks.catch_up.is_past_safe_point:
             self._stepped_optimizers.add(id(optimizer))
             if not shortcuts.give_zero_moments(optimizer):
                 return

@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.interface.loops import batch_route
 from elaswave.integrations.interface.loops.batch_route import Links
 from elaswave.script.variables.objects import frames_above
-from elaswave.script.variables.stack import Place
+from elaswave.script.variables.stack import CallSite
 
 SCRIPT_LOOP = Patch(
     name="script-loop",
@@ -47,7 +47,7 @@ class ScriptLoop:
     """
 
     # By loop, the types of the iterators that a search of all objects has found.
-    _kinds_by_place: ClassVar[dict[Place, tuple[type, ...]]] = {}
+    _kinds_by_place: ClassVar[dict[CallSite, tuple[type, ...]]] = {}
 
     def __init__(self, frame: FrameType, left_loop: "ScriptLoop | None" = None) -> None:
         SCRIPT_LOOP.check()
@@ -92,8 +92,8 @@ class ScriptLoop:
 
     def _adopt(self, links: Links) -> None:
         self._links = links
-        if links.obstacle:
-            self._refusal = batch_route.refusal_at(self.place, links.obstacle)
+        if links.why_unshrinkable:
+            self._refusal = batch_route.refusal_at(self.place, links.why_unshrinkable)
 
     def begin_batch(self, frame: FrameType, number: int) -> None:
         """Make each `enumerate` around the loader give `number`, plus its `start`, to the next batch.

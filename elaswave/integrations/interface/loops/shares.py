@@ -60,7 +60,7 @@ def stage_of(training: BatchwiseTraining, *, is_stream: bool) -> Stage | None:
         return _stage_in(loop)
     if job.member.has_finished:
         return Stage.AFTER_TRAINING if world.are_all_after_training else None
-    is_first_training = job.member.stay is None
+    is_first_training = job.member.interim_membership is None
     can_meet = is_first_training and arrival.has_one_node() and arrival.first_folder() is not None
     return Stage.BEFORE_TRAINING if can_meet and will_have_real_ranks(training) else None
 
@@ -73,7 +73,7 @@ def _stage_in(loop: Loop) -> Stage | None:
         return None
     if stage is Stage.SHARDED and world.place is Place.BATCH:
         return None
-    if replay.is_following and not replay.is_for_real:
+    if replay.is_following and not replay.is_live:
         return stage if exchange.were_others_divided(loop) else None
     return stage if stage is Stage.REAL_RANKS or len(loop.workers.ids) == launched.initial_workers() else None
 
