@@ -19,7 +19,7 @@ from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
-from elaswave.engines.sharded.shards import ShardVersion
+from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints

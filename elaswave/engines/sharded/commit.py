@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from elaswave.base.device import CPU, finish_reads
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.committed import state_digest_entry
+from elaswave.engines.sharded.flat_shards import pack_into, pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, changed_numbers
-from elaswave.engines.sharded.shards import ShardVersion, pack_into, pieces_of
+from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.links.reports import digest_sums, sparse_rows
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests

@@ -10,18 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from elaswave.core.checkpoints import writers_of
+from elaswave.engines.sharded.copy_routes import CopyRoute, copy_routes
+from elaswave.engines.sharded.flat_shards import pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.shards import (
-    CopyRoute,
-    ShardVersion,
-    SplitState,
-    copy_routes,
-    pieces_of,
-    split_state,
-    whole_digest_of,
-)
+from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_of
 from elaswave.engines.sharded.snapshots import Snapshots
+from elaswave.engines.sharded.split_state import SplitState, split_state
 from elaswave.engines.sharded.torch_patches import detaching_locally
 from elaswave.links.reports import Summary, concatenation, exchange
 from elaswave.script.loop.state import state_of

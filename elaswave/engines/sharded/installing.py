@@ -8,12 +8,13 @@ import torch.distributed as dist
 
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.checkpoints import SHARD_READER
+from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.default_group import make_group
 from elaswave.engines.sharded.fsdp.in_place import end_passes, reshard_units
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.loading import filled, free_shards
 from elaswave.engines.sharded.process_group import JobGroup
-from elaswave.engines.sharded.shards import LocalShards, SplitState
+from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import ConfigError
 from elaswave.script.loop.state import load_state
 from elaswave.state.states import ShardedLeaf, marked_leaves

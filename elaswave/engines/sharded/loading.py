@@ -9,11 +9,12 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import copy_in_pieces
+from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import LocalShards, split_state
+from elaswave.engines.sharded.split_state import split_state
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
 from elaswave.state import states

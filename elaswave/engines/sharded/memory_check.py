@@ -15,11 +15,11 @@ from elaswave.base.topology import MACHINE_DIGITS
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.loop.memory import STATE_BYTES_MAX, state_width
+from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.master_weights import Master
 from elaswave.engines.sharded.memory import ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, Routes, Verdict, judge_devices, judge_hosts
-from elaswave.engines.sharded.shards import copy_routes
 from elaswave.errors import NotElastic
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.torch_group import resolve

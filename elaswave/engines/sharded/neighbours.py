@@ -8,11 +8,11 @@ import torch
 from torch import nn
 
 from elaswave.base.device import PendingRead
+from elaswave.engines.sharded.flat_shards import LocalShards, packed_on_device
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.fsdp.plain_optimizers import has_step_hooks
 from elaswave.engines.sharded.optimizers import StepCallbacks
-from elaswave.engines.sharded.shards import LocalShards, packed_on_device
 from elaswave.engines.sharded.twins import Numbers, StepDigests, Twins, add_digest, outvoted, sampled_parameters
 from elaswave.errors import NotElastic
 from elaswave.state.numerics.digests import Digests

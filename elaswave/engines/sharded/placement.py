@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
+from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
-from elaswave.engines.sharded.shards import copy_routes
 from elaswave.errors import Differs
 from elaswave.links.group import GroupSpec
 

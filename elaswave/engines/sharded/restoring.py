@@ -10,10 +10,11 @@ import torch.distributed as dist
 
 from elaswave.core.checkpoints import writers_of
 from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.flat_shards import packed
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.shards import ShardVersion, newest, packed
+from elaswave.engines.sharded.shard_versions import ShardVersion, newest
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.state import states
 from elaswave.state.states import marked_leaves

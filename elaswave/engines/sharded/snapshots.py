@@ -14,10 +14,11 @@ import torch
 from elaswave.base.device import finish_reads
 from elaswave.base.log import worker_log
 from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.host_shards import Handle, ShardMemory
 from elaswave.engines.sharded.resharding import grid_of_parts, layout, transfers_of
-from elaswave.engines.sharded.shards import ShardVersion, buffer_bytes
+from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.engines.sharded.transit import Transit
 from elaswave.links.reports import read_row
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
@@ -73,7 +74,7 @@ class Snapshots:
         return snapshot
 
     def report(self) -> dict[str, Any]:
-        """Return which snapshots this worker holds, and which it knows to be complete, for `shards.newest`."""
+        """Return the snapshots that this worker holds, and those known to be complete, for `shard_versions.newest`."""
         return {
             "agreed": [snapshot.key for snapshot in (self._earlier, self.committed) if snapshot],
             "has": [snapshot.row for snapshot in self.held().values()],

@@ -11,13 +11,14 @@ from torch.optim import Optimizer
 
 from elaswave.core.checkpoints import writers_of
 from elaswave.engines.sharded.checkpoints import ShardSaver, checkpoint_part, read_flat_shard
+from elaswave.engines.sharded.flat_shards import packed
 from elaswave.engines.sharded.frozen import whole_digest
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.shards import packed, split_state, with_shard
+from elaswave.engines.sharded.split_state import split_state, with_shard
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome

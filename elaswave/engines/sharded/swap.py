@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.device import CPU
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
-from elaswave.engines.sharded.shards import buffer_bytes
+from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.objects import is_of_product

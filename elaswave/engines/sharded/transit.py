@@ -13,7 +13,8 @@ import torch
 
 from elaswave.base.device import PendingRead, copy_in_pieces, scratch
 from elaswave.base.ranges import Ranges
-from elaswave.engines.sharded.shards import ShardVersion, largest_shard, words_of
+from elaswave.engines.sharded.flat_shards import largest_shard
+from elaswave.engines.sharded.shard_versions import ShardVersion, words_of
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:

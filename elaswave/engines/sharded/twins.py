@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.dtensors import own_rows
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
-from elaswave.engines.sharded.shards import LocalShards
 from elaswave.script.kept import is_sharded
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, flat

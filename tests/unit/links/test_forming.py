@@ -9,8 +9,8 @@ from elaswave.base.device import CPU
 from elaswave.config import Collectives
 from elaswave.core import collective_backend
 from elaswave.engines.sharded.committed import CommittedShards
+from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.shards import copy_routes
 from elaswave.run.events import Recorder
 
 

@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.config import Numerics
+from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory import PEER_BYTES, ModelSize, connection_bytes
 from elaswave.engines.sharded.memory_verdicts import Host, Outcome, judge_devices, judge_hosts
-from elaswave.engines.sharded.shards import copy_routes
 
 GB = 10**9
 MODEL = ModelSize(state_bytes=96 * GB, trained_elements=8 * GB, block_elements=GB / 8)

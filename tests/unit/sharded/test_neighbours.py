@@ -5,9 +5,11 @@ import random
 import pytest
 import torch
 
+from elaswave.engines.sharded.copy_routes import copy_routes
+from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.shards import ShardVersion, buffer_bytes, copy_routes, whole_digest_of
+from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_of
 from elaswave.engines.sharded.twins import StepDigests, outvoted
 from elaswave.state.states import ShardedLeaf
 
