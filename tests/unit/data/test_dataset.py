@@ -8,7 +8,7 @@ import torch
 
 from elaswave.config import Config
 from elaswave.engines.layers.data import dataset as dataset_module
-from elaswave.engines.layers.data import tokens
+from elaswave.engines.layers.data import text_files, tokens
 from elaswave.engines.layers.data.dataset import TokenDataset, build_dataset
 from elaswave.errors import ConfigError
 
@@ -82,7 +82,7 @@ def test_a_folder_gives_every_text_whatever_it_is_called(tmp_path):
     (tmp_path / ".git").mkdir()
     for name in ("picture.png", ".git/config", ".hidden"):
         (tmp_path / name).write_bytes(b"\x89PNG\r\n\x1a\n" if name == "picture.png" else b"text")
-    found = tokens.find_texts(tmp_path)
+    found = text_files.find_texts(tmp_path)
     assert [path.name for path in found.texts] == ["B.TXT", "a.text", "c.html", "d", "e.markdown"]
     assert {path.name: why for path, why in found.skipped} == {
         "config": "hidden",
@@ -97,7 +97,7 @@ def test_a_text_that_is_wrapped_is_refused_and_skipped_in_a_folder(tmp_path):
     (tmp_path / "book.txt").write_bytes(b"words " * 99)
     with pytest.raises(ConfigError, match="is compressed by gzip; unpack it"):
         build_dataset(config("text", tmp_path / "book.txt.gz"))
-    assert [why for _, why in tokens.find_texts(tmp_path).skipped] == ["compressed by gzip"]
+    assert [why for _, why in text_files.find_texts(tmp_path).skipped] == ["compressed by gzip"]
 
 
 def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):
@@ -106,7 +106,7 @@ def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):
     (tmp_path / "texts").mkdir()
     for name, text in texts.items():
         (tmp_path / "texts" / name).write_bytes(text)
-    monkeypatch.setattr(tokens, "READ_SIZE", 2)
+    monkeypatch.setattr(text_files, "READ_SIZE", 2)
     for limit, cache, is_mapped in ((99, "cache", False), (9, "cache", True), (9, "texts/a", False)):
         monkeypatch.setattr(tokens, "HELD_BYTES_MAX", limit)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))

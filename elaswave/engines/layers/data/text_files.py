@@ -1,0 +1,107 @@
+"""Finds the text files in a folder, and reads them in any encoding."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from elaswave.base.encoding import detect, is_plain_utf8, read_text
+from elaswave.config.training import BINARY
+from elaswave.errors import ConfigError
+
+SKIPPED_NAMED_MAX = 5
+SNIFFED_BYTES = 4096  # bytes to read of each file to see whether it is text
+READ_SIZE = 1 << 20  # bytes or characters to read at once
+CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1b"))  # control characters that texts don't contain
+WRAPPER_SIGNATURES = {
+    b"%PDF-": "a PDF",
+    b"PK\x03\x04": "a zip archive, as .docx and .xlsx are",
+    b"\x1f\x8b": "compressed by gzip",
+    b"BZh": "compressed by bzip2",
+    b"\xfd7zXZ\x00": "compressed by xz",
+    b"\x28\xb5\x2f\xfd": "compressed by zstd",
+}
+"""First bytes of file formats that wrap text."""
+
+
+@dataclass(frozen=True, slots=True)
+class Texts:
+    texts: tuple[Path, ...]
+    skipped: tuple[tuple[Path, str], ...]
+
+    def summary(self, folder: Path) -> str:
+        listed = ", ".join(f"{file.relative_to(folder)} ({why})" for file, why in self.skipped[:SKIPPED_NAMED_MAX])
+        more = f", and {len(self.skipped) - SKIPPED_NAMED_MAX} more" if len(self.skipped) > SKIPPED_NAMED_MAX else ""
+        return f"{len(self.texts)} texts; skipped: {listed or 'nothing'}{more}"
+
+
+def find_texts(path: Path) -> Texts:
+    """Find the text files below a folder, without hidden ones; for a file, the file itself."""
+    if not path.is_dir():
+        return Texts((path,), ())
+    texts = []
+    skipped = []
+    for file in sorted(path.rglob("*")):
+        if not file.is_file():
+            continue
+        if is_hidden(file, path):
+            skipped.append((file, "hidden"))
+        elif wrapping := wrapper_format(file):
+            skipped.append((file, wrapping))
+        elif is_text(file):
+            texts.append(file)
+        else:
+            skipped.append((file, "not a text"))
+    return Texts(tuple(texts), tuple(skipped))
+
+
+def is_hidden(file: Path, folder: Path) -> bool:
+    """Return whether a file, or a folder on the way to it, is hidden or belongs to Python's cache."""
+    return any(part.startswith(".") or part == "__pycache__" for part in file.relative_to(folder).parts)
+
+
+def wrapper_format(file: Path) -> str:
+    """Return the name of the format if the file wraps text (PDF, zip, ...), else an empty string."""
+    with file.open("rb") as opened:
+        start = opened.read(SNIFFED_BYTES)
+    return next((name for signature, name in WRAPPER_SIGNATURES.items() if start.startswith(signature)), "")
+
+
+def is_text(file: Path) -> bool:
+    """Return whether a file begins like a text: in another known encoding than UTF-8, or without control characters."""
+    with file.open("rb") as opened:
+        start = opened.read(SNIFFED_BYTES)
+    return detect(start)[1] != "utf-8" or not any(byte in CONTROLS for byte in start)
+
+
+def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
+    """Yield a file's bytes to train on, in pieces: a text as UTF-8, anything else unchanged.
+
+    Raises as `read_text_file` does.
+    """
+    if encoding == BINARY or not (encoding or wrapper_format(file) or is_text(file)):
+        with file.open("rb") as opened:
+            yield from iter(partial(opened.read, READ_SIZE), b"")
+    elif not encoding and is_plain_utf8(file):
+        with file.open(encoding="utf-8") as opened:  # with any line ends
+            yield from map(str.encode, iter(partial(opened.read, READ_SIZE), ""))
+    else:
+        yield read_text_file(file, encoding).encode()
+
+
+def read_text_file(file: Path, encoding: str = "") -> str:
+    if wrapping := wrapper_format(file):
+        raise ConfigError("data.path", str(file), f"is {wrapping}; unpack it, or save its text")
+    try:
+        return read_text(file, encoding)
+    except ValueError as error:
+        why = str(error) if encoding else f"{error}; or name its encoding, such as --data.encoding=cp1252"
+        raise ConfigError("data.path", str(file), why) from error
+
+
+def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
+    """Yield the bytes of text files in pieces, with a line end between two files."""
+    for number, file in enumerate(files):
+        if number:
+            yield b"\n"
+        yield from as_bytes(file, encoding)
