@@ -13,7 +13,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.control.node import failover
 from elaswave.control.node.failover import Failover
 from elaswave.control.node.workers import NodeWorkers, ToPrimary, WorkerAction
-from elaswave.control.primary import membership as primary
+from elaswave.control.primary import actions as primary
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol import messages as msg

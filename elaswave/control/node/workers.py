@@ -7,7 +7,8 @@ from elaswave.base.topology import View, lost_between
 from elaswave.control.detector import BUSY_FACTOR, Evidence, Timeouts, examine_worker
 from elaswave.control.node.hangs import SaveStacks, describe_hang
 from elaswave.control.node.worker import Worker, can_do_without
-from elaswave.control.primary.membership import RecordEvent, Warn, lowest_free
+from elaswave.control.primary.actions import RecordEvent, Warn
+from elaswave.control.primary.membership import lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.control.rate_limit import RateLimit
 from elaswave.run.event_fields import Death, SilenceFields, Spare

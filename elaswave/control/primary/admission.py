@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 
 from elaswave.base.topology import View
 from elaswave.control.detector import Standing
+from elaswave.control.primary.actions import Send
 from elaswave.control.primary.compatibility import mismatch
-from elaswave.control.primary.membership import Send, counted
+from elaswave.control.primary.membership import counted
 from elaswave.control.primary.roster import KnownNode, NodeRegistry, ReplicatedState
 from elaswave.control.protocol import messages as msg
 from elaswave.control.size import why_too_large

@@ -14,10 +14,11 @@ from functools import partial
 
 from elaswave.base.topology import View
 from elaswave.control.detector import AWAITED_S, WAITERS_MAX, Timeouts
-from elaswave.control.primary import membership
+from elaswave.control.primary import membership, partitions
+from elaswave.control.primary.actions import Action, Drop, Published, Send, Warn
 from elaswave.control.primary.admission import Admission
 from elaswave.control.primary.failures import Complaints, Failures, Quarantine, WaitGraph
-from elaswave.control.primary.membership import Action, JobLimits, MembershipState, Send
+from elaswave.control.primary.membership import JobLimits, MembershipState
 from elaswave.control.primary.roster import NodeRegistry, ReplicatedState, nodes_of
 from elaswave.control.protocol import messages as msg
 from elaswave.control.rate_limit import RateLimit
@@ -88,7 +89,7 @@ class Timers:
             self.loss_due = now + self.timeouts.heartbeat_s / 2
         elif self.loss_due is None:
             self.loss_due = now + self.timeouts.loss_coalesce_s
-        if not membership.is_eligible_minority(changes):
+        if not partitions.is_eligible_minority(changes):
             self.minority_until = None
         elif self.minority_until is None:
             self.minority_until = now + self.timeouts.minority_wait_s
@@ -243,7 +244,7 @@ class Coordinator:
         """Admit a node that has connected or reconnected from the address `host`, or turn it away."""
         replicated = self.replicated
         if (answer := self._admission.answer(now, hello, replicated, self._registry)) is not None:
-            return [Send(hello.node.node_id, answer), membership.Drop(hello.node.node_id)]
+            return [Send(hello.node.node_id, answer), Drop(hello.node.node_id)]
         if hello.roster is not None and replicated.view is None:
             self._follow(now, hello.roster)
         if hello.view is not None:
@@ -379,7 +380,7 @@ class Coordinator:
         if (limit := self._timers.exceeded_limit(now, state)) is not None:
             self._give_up(reason, limit, actions)
         dead_but_connected = self._registry.forget_dead(nodes_of(newest))
-        actions += [membership.Drop(node_id) for node_id in dead_but_connected]  # they may rejoin as new nodes
+        actions += [Drop(node_id) for node_id in dead_but_connected]  # they may rejoin as new nodes
         if newest is not None:
             with suppress(OSError):  # the next decision tries again
                 self._check_witness_is_shared()
@@ -410,7 +411,7 @@ class Coordinator:
                 f"most workers are unreachable; the others continue in {self.timeouts.minority_wait_s:g} s, unless "
                 "those are alive, and take the witness file first"
             )
-            actions.append(membership.Warn(message))
+            actions.append(Warn(message))
         return state
 
     def _take_witness(self, number: int, *, is_needed: bool) -> bool | None:
@@ -436,7 +437,7 @@ class Coordinator:
         needs = f"{problem}, and the job needs a witness file there to continue"
         if self._timers.storage_until is None:
             self._timers.storage_until = now + wait_s
-            actions.append(membership.Warn(f"{needs}; it waits up to {wait_s:g} s for that disk"))
+            actions.append(Warn(f"{needs}; it waits up to {wait_s:g} s for that disk"))
         elif now >= self._timers.storage_until:
             remedy = "to let it wait for longer, raise elasticity.collective_timeout_s"
             self._end(msg.Turn.ENDED, f"{needs}; it has waited {wait_s:g} s; {remedy}", actions)
@@ -466,9 +467,9 @@ class Coordinator:
         else:
             changes = membership.changes_in(state)
             # A dry run tells whether this side needs the witness file, and so must wait for failing storage.
-            refusal_without_witness, _ = membership.decide_split(changes, lambda: None)
+            refusal_without_witness, _ = partitions.decide_split(changes, lambda: None)
             take = partial(self._take_witness, replicated.roster.claims + 1, is_needed=bool(refusal_without_witness))
-            refusal, took_witness = membership.decide_split(changes, take)
+            refusal, took_witness = partitions.decide_split(changes, take)
             if refusal:
                 self._end(msg.Turn.FENCED, refusal, actions)  # this side, as the other one may continue
                 return False
@@ -479,7 +480,7 @@ class Coordinator:
         self._wait_graph.forget()
         self._failures.published(view)
         follows = 0 if previous is None else previous.epoch
-        actions.append(membership.Published(view, follows))  # recorded before any node acts on it
+        actions.append(Published(view, follows))  # recorded before any node acts on it
         members = () if previous is None else previous.members
         evicted_nodes = {member.node_id for member in members if member.worker_id in state.evicted}
         actions += self._registry.distribute_roster(self._roster(), view, evicted_nodes)

@@ -12,7 +12,8 @@ from itertools import pairwise
 
 from elaswave.base.topology import View, ViewMember, absent_from
 from elaswave.control.detector import AWAITED_S, Standing, Timeouts
-from elaswave.control.primary.membership import MembershipState, NodeState, RecordEvent, Status, changes_in
+from elaswave.control.primary.actions import RecordEvent
+from elaswave.control.primary.membership import MembershipState, NodeState, Status, changes_in
 from elaswave.control.protocol.messages import Await, Failed, WorkerRecord
 from elaswave.control.size import SUPPORTED_WORKERS
 from elaswave.run.event_fields import Rest

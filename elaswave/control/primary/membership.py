@@ -6,18 +6,15 @@ the clock as an argument and returns its reason.
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from enum import IntEnum, StrEnum
-from typing import Any, ParamSpec
+from enum import StrEnum
 
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
 from elaswave.control.primary.succession import Succession, succession_after
-from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
-from elaswave.run.events import TypedEvent
+from elaswave.control.protocol.messages import NodeEntry, Report, Terms, Vacancy, WorkerRecord
 
-P = ParamSpec("P")
 HOST_MAX = 64  # characters of an address in the reason of a view
 REASONS_SHOWN = 8  # of the changes in one view
 
@@ -47,7 +44,7 @@ class MembershipState:
     # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
     # alone decide
     electorate: frozenset[str] = frozenset()
-    witness_decides: bool = False  # see `decide_split`
+    witness_decides: bool = False  # see `partitions.decide_split`
 
 
 class Status(StrEnum):
@@ -58,7 +55,7 @@ class Status(StrEnum):
     UNKNOWN = "unknown"
 
 
-_PLANNED_ENDS = (Status.DEPARTED, Status.FINISHED)
+PLANNED_ENDS = (Status.DEPARTED, Status.FINISHED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +69,7 @@ class Changes:
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
     has_news_of_main: bool = False  # it has become known, or so has that its successor doesn't come
-    witness_decides: bool = False  # see `decide_split`
+    witness_decides: bool = False  # see `partitions.decide_split`
     may_diverge: bool = False  # see `_may_diverge`
 
     @property
@@ -213,48 +210,6 @@ class JobLimits:
     open_files: int | None = None  # how many this agent may have
 
 
-@dataclass(frozen=True, slots=True)
-class Send:
-    node_id: str
-    message: Message
-
-
-@dataclass(frozen=True, slots=True)
-class Drop:
-    """The action of closing the connection to a node."""
-
-    node_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class Published:
-    """The action of recording a published view. `follows` is the epoch of the previous one, 0 for the first."""
-
-    view: View
-    follows: int
-
-
-@dataclass(frozen=True, slots=True)
-class Warn:
-    """The action of writing a warning to the terminal and to the run's events."""
-
-    message: str
-
-
-class RecordEvent:
-    """The action of recording an event; it takes the arguments of `Recorder.emit`."""
-
-    __match_args__ = "kind", "fields"
-
-    def __init__(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
-        self.kind: Any = kind
-        self.fields: Mapping[str, Any] = fields
-
-
-Event = Published | RecordEvent | Warn
-Action = Send | Drop | Event
-
-
 def next_view(now: float, state: MembershipState) -> tuple[View | None, str]:
     """Return the next view and its reason; or None, and what the job waits for."""
     if state.view is None:
@@ -315,7 +270,7 @@ def _view_after(old: View, state: MembershipState, changes: Changes) -> View:
     free = vacancies_after(state, staying)
     ranks = assign_ranks(changes.joiners, free, staying)
     joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in changes.joiners]
-    left = {worker_id for worker_id, status in changes.statuses.items() if status in _PLANNED_ENDS}
+    left = {worker_id for worker_id, status in changes.statuses.items() if status in PLANNED_ENDS}
     filled_ranks = set(ranks.values())
     still_free = [vacancy for vacancy in free if vacancy.rank not in filled_ranks]
     finished = old.finished or Status.FINISHED in changes.statuses.values()
@@ -473,106 +428,6 @@ def counted(number: int, noun: str) -> str:
     return f"{number} {noun}{'s' * (number != 1)}"
 
 
-# -- whether the reachable members may go on without the others ----------------------------------------------------
-
-
-class Quorum(IntEnum):
-    """Whether the reachable members may continue without the unreachable ones."""
-
-    GO = 0
-    WITNESS = 1  # exactly half are reachable: only if this side takes the witness file
-    STOP = 2
-
-
-def quorum(changes: Changes) -> Quorum:
-    """Return whether the reachable members may continue, which takes more than half of the members.
-
-    Known deaths don't count, unreachable members do.
-
-    While members of older views may not know the newest view, more than half of them must be reachable, too: otherwise
-    newcomers could outvote older members that are about to continue on the other side.
-    """
-    return max(_majority(changes.statuses), _majority(changes.electors))  # the stricter of the two
-
-
-def _majority(statuses: Mapping[str, Status]) -> Quorum:
-    """Return whether the reachable workers outnumber the unreachable ones (GO), tie with them (WITNESS), or not."""
-    alive = sum(status is Status.ALIVE for status in statuses.values())
-    unknown = sum(status is Status.UNKNOWN for status in statuses.values())
-    if alive > unknown or unknown == 0:
-        return Quorum.GO
-    return Quorum.WITNESS if alive == unknown else Quorum.STOP
-
-
-def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
-    """Return the earlier live members that also count for the quorum until enough of them have seen `view`.
-
-    This *electorate* keeps newcomers from outvoting them in a network partition. It is empty if they are exactly the
-    members of `view`.
-    """
-    if state.view is None:
-        return frozenset()
-    statuses = changes_in(state).statuses
-    before = state.electorate or frozenset(state.view.worker_ids())
-    ended = (Status.LOST, *_PLANNED_ENDS)
-    remaining = frozenset(worker_id for worker_id in before if statuses.get(worker_id) not in ended)
-    return frozenset() if remaining == set(view.worker_ids()) else remaining
-
-
-def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
-    """Return whether more than half of the electorate, the members of earlier views, have `seen` the newest view.
-
-    Every majority of them then knows that view, so they need no longer count for the quorum.
-    """
-    return 2 * len(electorate & set(seen)) > len(electorate)
-
-
 def all_resume(state: MembershipState) -> bool:
     """Return whether all ready workers go back to a checkpoint by themselves if the state is lost."""
     return all(worker.join.resumes for _, worker in _ready_workers(state))
-
-
-def is_eligible_minority(changes: Changes) -> bool:
-    """Return whether this side of a network partition has no quorum, but may continue if it takes the witness file.
-
-    That is safe only if this side has a member of every view that the other side may be in. The other side then can't
-    commit a step without that member, and can't drop it without taking the same file.
-    """
-    is_needed_by_others = Status.ALIVE in (changes.electors or changes.statuses).values()
-    return changes.witness_decides and is_needed_by_others and quorum(changes) is Quorum.STOP
-
-
-def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
-    """Decide whether this side of a network partition may continue. Only one side may, which prevents split brain.
-
-    A majority takes the witness, too, where there is one: the other side may count the members of an older view.
-    Where the witness decides, in a job that resumes by itself and whose nodes share its storage, a minority may
-    continue, too, as the others may have vanished. So there no side continues without the witness, however large.
-
-    Returns why this side may not, empty if it may, and whether it has taken the witness. `take_witness` returns True:
-    taken now, False: the other side has it, None: there is no witness.
-    """
-    alive = changes.count(Status.ALIVE)
-    unknown = changes.count(Status.UNKNOWN)
-    if not unknown and not (changes.witness_decides and changes.may_diverge):
-        return "", False
-    verdict = quorum(changes) if unknown else Quorum.GO
-    if verdict is Quorum.STOP and not is_eligible_minority(changes):
-        why = f"it reaches {alive} workers, and {unknown} unreachable ones may continue without it"
-        if alive > unknown:
-            why = "too few members of the previous view are reachable, and the others may not know the newest view and "
-            why += "continue without this side"
-        if not changes.witness_decides:
-            why += (
-                ". A minority continues with checkpoints and checkpoint.resume=auto, if all nodes share the run folder"
-            )
-        return f"this side has no quorum: {why}", False
-    took_witness = take_witness()
-    if took_witness is False:
-        return "the unreachable workers have taken the witness file and continue without this side", False
-    if took_witness is None and changes.witness_decides:
-        return "the witness file can't be created in the folder of runs, and unreachable workers may have it", False
-    if took_witness is None and verdict is Quorum.WITNESS:
-        why = f"only half of the workers ({alive}) are reachable and there is no witness file to decide"
-        return f"{why}; put the run folder on storage that all nodes share, or use an odd number of nodes", False
-    return "", took_witness is True

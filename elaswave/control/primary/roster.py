@@ -5,8 +5,9 @@ from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Standing, Timeouts, examine_node
-from elaswave.control.primary import membership
-from elaswave.control.primary.membership import JobLimits, MembershipState, NodeState, Send, lowest_free
+from elaswave.control.primary import membership, partitions
+from elaswave.control.primary.actions import Send
+from elaswave.control.primary.membership import JobLimits, MembershipState, NodeState, lowest_free
 from elaswave.control.protocol import messages as msg
 
 
@@ -320,7 +321,7 @@ class ReplicatedState:
             # The electorate is the earlier members that still count for the quorum. None is needed once the witness
             # file has decided a partition.
             is_decided = took_witness and membership.changes_in(state).count(membership.Status.UNKNOWN)
-            electorate = frozenset() if is_decided else membership.electorate_after(state, view)
+            electorate = frozenset() if is_decided else partitions.electorate_after(state, view)
             staying = [member for member in view.members if member.worker_id in self.members]
             taken_ranks = set(view.ranks())
             all_vacancies = membership.vacancies_after(state, staying)
@@ -335,7 +336,7 @@ class ReplicatedState:
         if self.view is None or not self.roster.electorate:
             return
         seen = [member.worker_id for member in self.view.members if member.node_id in informed_nodes]
-        if membership.seen_by_most(self.roster.electorate, seen):
+        if partitions.seen_by_most(self.roster.electorate, seen):
             self.roster = replace(self.roster, electorate=frozenset())
 
     def roster_with(self, primary: str, nodes: Sequence[msg.NodeEntry]) -> msg.Roster:

@@ -222,7 +222,7 @@ class Roster(Message):
     primary: str = ""  # node id of the sender
     nodes: tuple[NodeEntry, ...] = ()  # in the order in which they take over
     claims: int = 0  # how many witness files this job has taken
-    witness_decides: bool = False  # see `primary.membership.decide_split`; once it is false, it stays so
+    witness_decides: bool = False  # see `primary.partitions.decide_split`; once it is false, it stays so
     vacancies: tuple[Vacancy, ...] = ()  # ranks that wait for a replacement
     term: int = 0  # how often the primary has changed
     # workers that also count for the quorum after a partition, see `primary.membership.MembershipState`

@@ -23,7 +23,8 @@ from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, T
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.hangs import SaveStacks
 from elaswave.control.node.workers import Kill, MarkInterrupted, NodeWorkers, ToWorker
-from elaswave.control.primary.membership import JobLimits, Published, RecordEvent, Warn
+from elaswave.control.primary.actions import Published, RecordEvent, Warn
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
 from elaswave.control.protocol.tls import Tls
 from elaswave.control.service import reactor, tcp

@@ -14,7 +14,7 @@ from elaswave.control.detector import Evidence
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
-from elaswave.control.primary.membership import Published, RecordEvent
+from elaswave.control.primary.actions import Published, RecordEvent
 from elaswave.control.protocol.messages import (
     NODES_MAX,
     Address,

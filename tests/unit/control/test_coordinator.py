@@ -7,9 +7,10 @@ import pytest
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary import membership
+from elaswave.control.primary.actions import Drop, Published, RecordEvent, Send, Warn
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.failures import FREE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
-from elaswave.control.primary.membership import Drop, JobLimits, Published, RecordEvent, Send, Warn
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.primary.roster import EPOCH_LEAP
 from elaswave.control.protocol import messages as msg
 from elaswave.control.size import SUPPORTED_WORKERS

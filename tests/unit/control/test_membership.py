@@ -13,17 +13,13 @@ from elaswave.control.primary.membership import (
     Changes,
     MembershipState,
     NodeState,
-    Quorum,
     Status,
     assign_ranks,
     changes_in,
-    decide_split,
-    electorate_after,
     lacks_processes,
     next_view,
-    quorum,
-    seen_by_most,
 )
+from elaswave.control.primary.partitions import Quorum, decide_split, electorate_after, quorum, seen_by_most
 from elaswave.control.protocol.messages import (
     Fate,
     Join,

@@ -9,7 +9,8 @@ from elaswave.base.topology import LEASES_FOLDER
 from elaswave.control.detector import Timeouts
 from elaswave.control.node.core import RIVAL_GRACE_S, ClosePeer, ToPeer
 from elaswave.control.node.failover import Dial
-from elaswave.control.primary.membership import JobLimits, Published, Send
+from elaswave.control.primary.actions import Published, Send
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import (
     Activate,
     Bye,

@@ -9,7 +9,8 @@ from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, MarkInterrupted, NodeWorkers, ToPrimary, ToWorker
-from elaswave.control.primary.membership import JobLimits, Published, RecordEvent
+from elaswave.control.primary.actions import Published, RecordEvent
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol import messages as msg
 from elaswave.errors import AuthenticationError, LaunchError, ProtocolError, RefusedError
 

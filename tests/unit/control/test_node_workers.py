@@ -9,7 +9,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
 from elaswave.control.node.hangs import SaveStacks
 from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
-from elaswave.control.primary.membership import RecordEvent, Warn
+from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.protocol.messages import (
     RESTS,
     Activate,

@@ -1,0 +1,53 @@
+"""The actions that the primary's decisions return, for its node to carry out."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, ParamSpec
+
+from elaswave.base.topology import View
+from elaswave.control.protocol.messages import Message
+from elaswave.run.events import TypedEvent
+
+P = ParamSpec("P")
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    node_id: str
+    message: Message
+
+
+@dataclass(frozen=True, slots=True)
+class Drop:
+    """The action of closing the connection to a node."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The action of recording a published view. `follows` is the epoch of the previous one, 0 for the first."""
+
+    view: View
+    follows: int
+
+
+@dataclass(frozen=True, slots=True)
+class Warn:
+    """The action of writing a warning to the terminal and to the run's events."""
+
+    message: str
+
+
+class RecordEvent:
+    """The action of recording an event; it takes the arguments of `Recorder.emit`."""
+
+    __match_args__ = "kind", "fields"
+
+    def __init__(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
+        self.kind: Any = kind
+        self.fields: Mapping[str, Any] = fields
+
+
+Event = Published | RecordEvent | Warn
+Action = Send | Drop | Event
