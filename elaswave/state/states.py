@@ -18,7 +18,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU, copy_to_device
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.links import reports, tree
 from elaswave.links.group import Group

@@ -12,7 +12,8 @@ import torch
 from torch import nn
 
 import elaswave as ew
-from elaswave.base.device import CPU, pinned
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import pinned
 from elaswave.engines.layers.gathering import gather_weights
 from elaswave.engines.layers.pipeline.table import Buckets, ParameterUse, tabulate
 from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights

@@ -12,7 +12,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import CPU, finish_reads
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import finish_reads
 from elaswave.config import Collectives, Numerics
 from elaswave.errors import ConfigError
 from elaswave.links.torch_group import TorchGroup

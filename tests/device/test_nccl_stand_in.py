@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.clock import Deadline
-from elaswave.base.device import copy_to_device, finish_reads
+from elaswave.base.device_copies import copy_to_device, finish_reads
 from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.errors import PeerLost
 from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.state.zero.adamw import AdamW

@@ -5,7 +5,7 @@ from types import ModuleType
 import pretend
 import torch
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.own_values import OwnValues, RankValues
 

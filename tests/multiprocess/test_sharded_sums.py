@@ -7,7 +7,7 @@ import torch
 from support.ranks import Rank, start
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.config import Numerics
 from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.engines.sharded.grid import Grid

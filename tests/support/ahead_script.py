@@ -26,7 +26,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, IterableDataset
 
 import elaswave as ew
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 
 FORM = sys.argv[1].split(",")
 WIDTH, STEPS = 12, 8

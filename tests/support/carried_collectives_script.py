@@ -19,7 +19,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.engines.sharded import carried_group
 from elaswave.links.torch_group import TorchGroup
 

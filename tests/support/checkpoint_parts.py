@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from elaswave.base.device import ShardSlot
+from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.run.events import Recorder

@@ -3,7 +3,7 @@
 import os
 from importlib import import_module
 
-from elaswave.base.device import release_freed_memory
+from elaswave.base.allocation import release_freed_memory
 from elaswave.lab.bench.process_memory import now_bytes
 from elaswave.run.run_folder import current_run_folder
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import retain_freed_memory
+from elaswave.base.allocation import retain_freed_memory
 from elaswave.config import Transport
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.mesh import Mesh

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.links.group import Group
 from elaswave.links.torch_group import TorchGroup
 

@@ -18,7 +18,7 @@ import torch
 from packaging.requirements import Requirement
 
 import elaswave as ew
-from elaswave.base import device
+from elaswave.base import device, device_copies
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.threads import pin_threads
@@ -154,7 +154,7 @@ def test_a_thread_that_waits_uses_the_devices_own_context_and_no_core(current: l
             self.looks -= 1
             return not self.looks
 
-    notifier = device.DeviceNotifier()
+    notifier = device_copies.DeviceNotifier()
     done = notifier.watch(Event())  # type: ignore[arg-type]
     assert select.select([notifier.fd], [], [], 30)[0]
     assert done()
@@ -170,8 +170,8 @@ def test_a_closed_notifier_leaves_no_event_to_be_freed_while_the_interpreter_end
         def query(self):
             return completes
 
-    monkeypatch.setattr(device, "NOTIFIER_CLOSE_S", 30)
-    notifier = device.DeviceNotifier()
+    monkeypatch.setattr(device_copies, "NOTIFIER_CLOSE_S", 30)
+    notifier = device_copies.DeviceNotifier()
     event = Event()
     reference = weakref.ref(event)
     notifier.watch(event)
@@ -216,7 +216,7 @@ def test_memory_that_cuda_is_told_of_is_taken_back_when_it_is_freed(monkeypatch:
             return 0
 
     monkeypatch.setattr(torch.cuda, "cudart", Driver)
-    memory = device.pinned(1 << 20, torch.float32, device=torch.device("cuda", 0))
+    memory = device_copies.pinned(1 << 20, torch.float32, device=torch.device("cuda", 0))
     part = memory[5:]
     assert known == {memory.data_ptr()}
     assert memory.sum() == 0
@@ -241,8 +241,8 @@ def test_shared_memory_is_pinned_in_pieces_that_have_their_pages(monkeypatch: py
         cudaHostUnregister = sizes.pop
 
     monkeypatch.setattr(torch.cuda, "cudart", Driver)
-    monkeypatch.setattr(device, "PINNED_PIECE_BYTES", piece_bytes)
-    memory = device.mapping_for(torch.device("cuda", 0))(-1, 3 * piece_bytes)
+    monkeypatch.setattr(device_copies, "PINNED_PIECE_BYTES", piece_bytes)
+    memory = device_copies.mapping_for(torch.device("cuda", 0))(-1, 3 * piece_bytes)
     assert (max(sizes.values()), sum(sizes.values())) == (piece_bytes, len(memory))
     del memory
     assert not sizes
@@ -264,5 +264,5 @@ def test_memory_that_cuda_does_not_register_leaves_no_error_for_later_kernels(mo
 
     monkeypatch.setattr(torch.cuda, "cudart", Driver)
     monkeypatch.setattr(torch, "zeros", kernel)
-    assert device.pinned(1 << 20, torch.float32, device=torch.device("cuda", 0)).sum() == 0
+    assert device_copies.pinned(1 << 20, torch.float32, device=torch.device("cuda", 0)).sum() == 0
     torch.zeros(1, device="cuda")

@@ -9,7 +9,7 @@ import pytest
 import torch
 from support import warm
 
-from elaswave.base.device import allocate, release_freed_memory
+from elaswave.base.allocation import allocate, release_freed_memory
 
 PIECE_BYTES, PIECES = 100_000, 400
 
@@ -29,7 +29,7 @@ def test_memory_below_what_is_still_used_is_given_back():
 
 RESERVES = """
 import resource
-from elaswave.base.device import reserve_heap
+from elaswave.base.allocation import reserve_heap
 
 def count_faults(work):
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt

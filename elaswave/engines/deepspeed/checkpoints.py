@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import TensorBlock, fetch
+from elaswave.base.device_copies import fetch
+from elaswave.base.tensor_blocks import TensorBlock
 from elaswave.config import Config
 from elaswave.core.checkpoint_writer import describe_failure
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, find_undamaged

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import ShardSlot, TensorBlock
+from elaswave.base.tensor_blocks import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
 from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import gather_json, gather_rows, signed, unsigned

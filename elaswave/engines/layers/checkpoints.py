@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.device import ShardSlot, Wait
+from elaswave.base.device_copies import Wait
 from elaswave.base.log import log
+from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.core.checkpoints import writers_of
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates

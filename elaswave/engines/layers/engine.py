@@ -5,8 +5,8 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 from elaswave.base import device
+from elaswave.base.allocation import release_freed_memory
 from elaswave.base.clock import Clock
-from elaswave.base.device import release_freed_memory
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
 from elaswave.core.collective_backend import gather_rows, signed, unsigned

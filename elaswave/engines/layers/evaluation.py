@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Config
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.layers.build import MicroBatches

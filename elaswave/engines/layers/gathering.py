@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, ShardSlot, copy_to_device
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device
+from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.core.collective_backend import Carrying, Via
 from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.sharded_state import select_ranges

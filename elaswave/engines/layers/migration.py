@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import Scalars
 from elaswave.base.ranges import join
+from elaswave.base.tensor_blocks import Scalars
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.links.group import Group
 from elaswave.state.zero.layout import addends

@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, Scalars, allocate
+from elaswave.base.allocation import allocate
+from elaswave.base.device import CPU
 from elaswave.base.ranges import Range, count, intersect, join
+from elaswave.base.tensor_blocks import Scalars
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
 from elaswave.core.collective_backend import gather_json, signed, unsigned

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 
 import torch
 
-from elaswave.base.device import Read, Scalars, ShardSlot, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.base.ranges import Range
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
 from elaswave.config import Snapshot, SnapshotMode
 from elaswave.engines.layers.migration import Migration
 from elaswave.engines.layers.pipeline.stage import Stage

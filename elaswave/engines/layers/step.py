@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, copy_to_device, finish_reads, retain_freed_memory
+from elaswave.base.allocation import retain_freed_memory
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device, finish_reads
 from elaswave.base.ranges import count as num_elements
 from elaswave.config import Collectives
 from elaswave.core.collective_backend import Carrying, Via

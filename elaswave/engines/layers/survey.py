@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import Scalars
+from elaswave.base.tensor_blocks import Scalars
 from elaswave.config import Denormals
 from elaswave.core.collective_backend import gather_json, gather_rows, signed
 from elaswave.core.denormals import choose_denormals

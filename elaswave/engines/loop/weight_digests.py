@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import Read
+from elaswave.base.device_copies import Read
 from elaswave.base.log import worker_log
 from elaswave.state.numerics.digests import Digests, Form, Piece, combine, form_of, have_own_memory, whole_piece
 

@@ -11,7 +11,8 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from elaswave.base.device import CPU, PendingRead
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import Notices, worker_log
 from elaswave.script.loop.status import Attempt
 from elaswave.script.loop.step import Step

@@ -8,7 +8,8 @@ import weakref
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU, MMAP_BYTES, allocate, scratch
+from elaswave.base.allocation import MMAP_BYTES, allocate, scratch
+from elaswave.base.device import CPU
 
 
 class BlockBuffers:

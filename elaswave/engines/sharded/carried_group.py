@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import untracked
+from elaswave.base.device_copies import untracked
 from elaswave.core.collective_backend import Carrying, Via
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages

@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from elaswave.base.device import CPU, finish_reads
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import finish_reads
 from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.committed import state_digest_entry
 from elaswave.engines.sharded.flat_shards import pack_into, pieces_of

@@ -11,7 +11,8 @@ from typing import Any, Self
 
 import torch
 
-from elaswave.base.device import copy_in_pieces, scratch
+from elaswave.base.allocation import scratch
+from elaswave.base.device_copies import copy_in_pieces
 from elaswave.engines.sharded.fsdp.dtensors import local_of, own_rows, rows_in, rows_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory import shards_of_buffers

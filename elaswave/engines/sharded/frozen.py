@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import nn
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.core.collective_backend import gather_json, gather_rows, signed
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of, local_of, own_rows, rows_of, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of

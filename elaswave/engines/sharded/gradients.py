@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from torch import nn
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends

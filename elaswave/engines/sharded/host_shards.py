@@ -12,7 +12,8 @@ import numpy as np
 import torch
 
 from elaswave.base import linux
-from elaswave.base.device import mapping_for, touch_pages
+from elaswave.base.allocation import touch_pages
+from elaswave.base.device_copies import mapping_for
 
 NAME = "elaswave-snapshot"  # of the files in memory
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Grid

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.device import copy_in_pieces
+from elaswave.base.device_copies import copy_in_pieces
 from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of

@@ -16,7 +16,8 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.device import CPU, scratch
+from elaswave.base.allocation import scratch
+from elaswave.base.device import CPU
 from elaswave.engines.sharded.fsdp.dtensors import on_mesh, own_rows, rows_of
 from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory, point_to
 from elaswave.engines.sharded.fsdp.in_place import free_parameter

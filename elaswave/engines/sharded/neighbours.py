@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.engines.sharded.flat_shards import LocalShards, packed_on_device
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of

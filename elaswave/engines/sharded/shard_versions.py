@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.copy_routes import CopyRoute
 from elaswave.engines.sharded.flat_shards import ShardBytes

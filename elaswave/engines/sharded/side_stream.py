@@ -10,7 +10,8 @@ import torch
 import torch.distributed as dist
 from torch.futures import Future
 
-from elaswave.base.device import CPU, record_event
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import record_event
 from elaswave.links.process_group import completed_work
 
 

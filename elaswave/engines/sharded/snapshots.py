@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.base.log import worker_log
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.flat_shards import buffer_bytes

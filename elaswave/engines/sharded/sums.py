@@ -20,7 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import CPU, PendingRead, Read, scratch, untracked
+from elaswave.base.allocation import scratch
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import PendingRead, Read, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.block_buffers import BlockBuffers

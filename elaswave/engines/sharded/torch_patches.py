@@ -19,7 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, placement_types
 from torch.nn.utils import clip_grad
 
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
 from elaswave.links.process_group import ElasticProcessGroup

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.device import PendingRead, copy_in_pieces, scratch
+from elaswave.base.allocation import scratch
+from elaswave.base.device_copies import PendingRead, copy_in_pieces
 from elaswave.base.ranges import Ranges
 from elaswave.engines.sharded.flat_shards import largest_shard
 from elaswave.engines.sharded.shard_versions import ShardVersion, words_of

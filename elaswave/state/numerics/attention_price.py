@@ -15,7 +15,7 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from elaswave.base.clock import SYSTEM, Clock
-from elaswave.base.device import record_event
+from elaswave.base.device_copies import record_event
 from elaswave.state.numerics.flex_timer import FlexTimer
 from elaswave.state.numerics.overrides import (
     DETERMINISTIC,

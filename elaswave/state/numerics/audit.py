@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import torch
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.base.ranges import Range
 from elaswave.state.numerics.digests import Digests
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from elaswave.base.device import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
+from elaswave.base.device_copies import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
 from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.loops import WeighAll, weigh
 

@@ -14,7 +14,9 @@ from weakref import WeakMethod
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU, PendingRead, allocate, copy_to_device, pinned
+from elaswave.base.allocation import allocate
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import PendingRead, copy_to_device, pinned
 from elaswave.base.kernels import in_torch, loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics

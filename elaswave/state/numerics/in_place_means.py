@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import scratch
+from elaswave.base.allocation import scratch
 from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.links.background_reader import BackgroundReader

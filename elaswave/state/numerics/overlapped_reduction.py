@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range
 from elaswave.errors import PeerLost
 

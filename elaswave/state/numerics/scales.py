@@ -13,8 +13,8 @@ from typing import Self
 
 import numpy as np
 
-from elaswave.base.device import SCALES_PREFIX, Scalars
 from elaswave.base.kernels.in_torch import FRACTION_BITS
+from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
 
 BOUND = 128.0
 """Scaled gradients of one micro-batch must stay below this: a float64 next to 1.5 * 2**8 has its last bit at 2**-44."""

@@ -10,7 +10,9 @@ from functools import cached_property, partial
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, PendingRead, allocate, scratch
+from elaswave.base.allocation import allocate, scratch
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics

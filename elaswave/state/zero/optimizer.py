@@ -14,9 +14,12 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, Scalars, ShardSlot, Wait, allocate, pinned, touch_pages
+from elaswave.base.allocation import allocate, touch_pages
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import Wait, pinned
 from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, count, intersect, join
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import Shard
 from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover, group_marks, match_scalars, tiny_optimizer

@@ -17,8 +17,10 @@ from typing import Protocol
 
 import torch
 
-from elaswave.base.device import CPU, Scalars, ShardSlot, allocate, touch_pages
+from elaswave.base.allocation import allocate, touch_pages
+from elaswave.base.device import CPU
 from elaswave.base.ranges import count
+from elaswave.base.tensor_blocks import Scalars, ShardSlot
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Messages, blocks

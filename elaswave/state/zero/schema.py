@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, SCALES_PREFIX, Scalars
+from elaswave.base.device import CPU
 from elaswave.base.ranges import Range, Ranges, join
+from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
 from elaswave.errors import ConfigError, NotElastic
 
 if TYPE_CHECKING:

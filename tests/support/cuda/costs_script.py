@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base import device
+from elaswave.base import device_copies
 from elaswave.engines.sharded.host_shards import NAME
 from elaswave.engines.sharded.sums import _exchange_rows
 from elaswave.links import device_group
@@ -33,13 +33,13 @@ def log_spanned_pieces(targets, sources):
             start = host.data_ptr()
             pinned = re.findall(rf"^(\w+)-(\w+) rw-s.*{NAME}", Path("/proc/self/maps").read_text(), re.MULTILINE)
             if any(int(first, 16) <= start < int(stop, 16) for first, stop in pinned):
-                size = device.PINNED_PIECE_BYTES
+                size = device_copies.PINNED_PIECE_BYTES
                 log("to-device" if pair[0].is_cuda else "to-host", (start % size + host.nbytes - 1) // size + 1)
 
 
 def pieces():
     """A sharded loop in which each weight spans several pieces of a snapshot's memory."""
-    device.PINNED_PIECE_BYTES = int(os.environ["PIECE_PAGES"]) * mmap.PAGESIZE
+    device_copies.PINNED_PIECE_BYTES = int(os.environ["PIECE_PAGES"]) * mmap.PAGESIZE
     sys.modules["cuda_kernels"].count_copies = log_spanned_pieces
     torch.manual_seed(0)
     loader = DataLoader(torch.randn(4 * course.STEPS, 90), 2)

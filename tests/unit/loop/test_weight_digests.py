@@ -3,7 +3,7 @@
 import pytest
 from torch import nn
 
-from elaswave.base.device import fetch_all
+from elaswave.base.device_copies import fetch_all
 from elaswave.engines.loop import weight_digests
 from elaswave.engines.loop.weight_digests import ELEMENTS_MIN, NUM_SLICES, WeightDigests
 from elaswave.script.kept import Kept

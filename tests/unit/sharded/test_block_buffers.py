@@ -3,7 +3,8 @@
 import pytest
 import torch
 
-from elaswave.base.device import CPU, MMAP_BYTES
+from elaswave.base.allocation import MMAP_BYTES
+from elaswave.base.device import CPU
 from elaswave.engines.sharded.block_buffers import BlockBuffers
 
 SIZE = MMAP_BYTES // 4

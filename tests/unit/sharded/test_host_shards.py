@@ -6,7 +6,8 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from elaswave.base.device import CPU, HUGE_PAGE_BYTES
+from elaswave.base.allocation import HUGE_PAGE_BYTES
+from elaswave.base.device import CPU
 from elaswave.engines.sharded.host_shards import ShardMemory
 from elaswave.links.spans import flat
 

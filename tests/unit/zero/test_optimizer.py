@@ -9,7 +9,7 @@ import torch
 from support.rules import decaying
 from torch import nn
 
-from elaswave.base.device import ShardSlot
+from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut

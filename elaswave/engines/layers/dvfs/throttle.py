@@ -7,7 +7,8 @@ from contextlib import contextmanager
 import torch
 
 from elaswave.base.clock import Clock
-from elaswave.base.device import CPU, record_event
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import record_event
 from elaswave.engines.layers.planner.frequency import ClockProfile
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Model
 from elaswave.errors import ConfigError
 

@@ -11,7 +11,8 @@ from torch import nn
 from torch.nn import functional
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from elaswave.base.device import CPU, copy_to_device, fetch
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device, fetch
 from elaswave.errors import ConfigError, NumericsError
 
 IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another

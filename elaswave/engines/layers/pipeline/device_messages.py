@@ -16,7 +16,7 @@ from typing import NoReturn
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import begin_to_fetch, record_event
+from elaswave.base.device_copies import begin_to_fetch, record_event
 from elaswave.engines.layers.pipeline.messages import (
     HEADER_WORDS,
     SENT_AT,

@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import CPU, begin_to_fetch, record_event
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import begin_to_fetch, record_event
 from elaswave.base.ranges import Ranges, ranges_of, within
 from elaswave.engines.layers.pipeline.counting import TargetCount, describe_micro_batch
 from elaswave.engines.layers.pipeline.device_messages import DeviceMessages

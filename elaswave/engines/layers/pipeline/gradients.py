@@ -11,7 +11,7 @@ from functools import partial
 
 import torch
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.ranges import Range, ranges_of
 from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan

@@ -12,7 +12,8 @@ from torch import nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.base.device import CPU, HostCopies, copy_to_device, generators, pinned
+from elaswave.base.device import CPU, generators
+from elaswave.base.device_copies import HostCopies, copy_to_device, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import ChangeWatch, refusing_changes

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import torch
 from torch import nn
 
-from elaswave.base.device import Wait, allocate
+from elaswave.base.allocation import allocate
+from elaswave.base.device_copies import Wait
 from elaswave.engines.layers.pipeline.copies import ALIGNMENT, with_same_hooks
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
 from elaswave.state.numerics.digests import Digests
