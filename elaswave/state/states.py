@@ -3,15 +3,12 @@
 import base64
 import copy
 import json
-import math
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from enum import Enum
-from functools import partial
-from itertools import accumulate, chain, compress, pairwise, repeat
-from operator import not_
+from itertools import accumulate, pairwise
 from pathlib import PosixPath
 from typing import Any, NamedTuple
 
@@ -27,8 +24,6 @@ from elaswave.links.spans import Spans
 
 GatherBytes = Callable[[torch.Tensor, torch.Tensor, Spans], object]
 """A function that gathers bytes from all members, with the arguments of `Group.all_gather`."""
-ReplaceAll = Callable[[list[Any]], Iterable[Any]]
-"""A function that takes a list of values, and returns one result for each."""
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size
@@ -216,67 +211,6 @@ def map_items(value: Any, function: Callable[[Any], Any]) -> Any:
     for key, item in value.items():
         mapped[key] = function(item)
     return mapped
-
-
-ROWS = "elaswave.rows"  # begins the tuple that marks the place of a tensor of which each worker has some rows
-WHOLE = -1
-
-
-class ShardedLeaf(NamedTuple):
-    """Describes a sharded tensor in a state. The leaves of a state are often hashed."""
-
-    shape: tuple[int, ...]
-    dtype: torch.dtype
-    partners: int = 1  # workers that compute a layer together
-    # the dimension that they have divided before rows are cut; WHOLE if each has all, None if it isn't on their mesh
-    divided_dim: int | None = None
-
-    @property
-    def is_divided(self) -> bool:
-        """Whether tensor parallelism splits this tensor, so that each worker of the layer has a different part."""
-        return self.partners > 1 and self.divided_dim not in (None, WHOLE)
-
-    @property
-    def partner_shape(self) -> tuple[int, ...]:
-        """The shape of one tensor-parallel worker's part, before data parallelism shards its rows."""
-        return tuple(
-            size // self.partners if axis == self.divided_dim else size for axis, size in enumerate(self.shape)
-        )
-
-    @property
-    def row_bytes(self) -> int:
-        return math.prod(self.partner_shape[1:]) * self.dtype.itemsize
-
-    @property
-    def num_bytes(self) -> int:
-        """The bytes of one tensor-parallel worker's part, before data parallelism shards its rows."""
-        return self.partner_shape[0] * self.row_bytes
-
-    def mark(self, number: int) -> tuple[Any, ...]:
-        """Return the mark: the tuple that takes the place of the tensor with this number in a state."""
-        more = (self.partners, self.divided_dim) if self.partners > 1 else ()
-        return ROWS, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
-
-
-def is_mark(value: Any) -> bool:
-    """Return whether a value is the placeholder of a sharded tensor in a state; see `ShardedLeaf.mark`."""
-    return type(value) is tuple and value[:1] == (ROWS,)
-
-
-def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
-    """Return a copy of a state with `make(number, leaf)` in place of each mark (a sharded tensor's placeholder)."""
-    if is_mark(state):
-        _, number, shape, kind, *more = state
-        return make(number, ShardedLeaf(tuple(shape), getattr(torch, kind), *more))
-    container = map_items(state, lambda item: replace_marks(item, make))
-    return copy_state(state, torch.Tensor.clone) if container is state else container
-
-
-def marked_leaves(state: Any) -> tuple[ShardedLeaf, ...]:
-    """Return the descriptions of the sharded tensors that have placeholders in a state, in order of their numbers."""
-    leaves = dict[int, ShardedLeaf]()
-    replace_marks(state, leaves.__setitem__)
-    return tuple(leaves[number] for number in sorted(leaves))
 
 
 def pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
@@ -551,70 +485,3 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
         memory = _memory(buffer).view(torch.uint8).numpy()
         memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
     return _unpack_on(device, skeleton, buffers)
-
-
-def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
-    """Return a copy of a state that later changes of the state don't affect; `copy_of` copies a tensor."""
-    return replace_tensors(
-        value, lambda tensors: [copy_of(tensor.detach() if tensor.requires_grad else tensor) for tensor in tensors]
-    )
-
-
-def replace_tensors(state: Any, replace: ReplaceAll) -> Any:
-    """Return a deep copy of a state with the results of `replace` in place of its tensors.
-
-    `replace` gets them in order, many at a time.
-
-    This runs in every step of a sharded job while its device waits, so it avoids a Python call for each tensor.
-    """
-    if isinstance(state, torch.Tensor):
-        (replaced,) = replace([state])
-        return replaced
-    if type(state) in (list, tuple):
-        return type(state)(_replace_in_all([*state], replace))
-    if not isinstance(state, dict):
-        return copy.deepcopy(state)
-    copied = copy.copy(state)
-    for key, item in zip(state, _replace_in_all([*state.values()], replace), strict=True):
-        copied[key] = item
-    return copied
-
-
-def _replace_in_all(values: list[Any], replace: ReplaceAll) -> list[Any]:
-    """Apply `replace_tensors` to each value, with one call of `replace` for many tensors where that is possible."""
-    kinds = {*map(type, values)} - IMMUTABLE_TYPES
-    if not kinds:
-        return values
-    if all(issubclass(kind, torch.Tensor) for kind in kinds):
-        return map_either(map(isinstance, values, repeat(torch.Tensor)), values, replace, list)
-    if {*map(type, values)} == {dict}:  # as an optimizer has one for each parameter
-        items = iter(_replace_in_all([*chain.from_iterable(map(dict.values, values))], replace))
-        return [dict(zip(keys, items, strict=False)) for keys in values]
-    return [replace_tensors(value, replace) if type(value) in kinds else value for value in values]
-
-
-def map_either(conditions: Iterable[bool], values: list[Any], if_true: ReplaceAll, if_false: ReplaceAll) -> list[Any]:
-    """Map each value by `if_true` or `if_false`, as its condition says, and return the results in order.
-
-    Each function is called at most once, with a list of all its values.
-    """
-    choices = [*conditions]
-    parts = [*compress(values, map(not_, choices))], [*compress(values, choices)]
-    results = [iter(function(part) if part else ()) for function, part in zip((if_false, if_true), parts, strict=True)]
-    return [*map(next, map(results.__getitem__, choices))]  # False picks the first iterator, True the second
-
-
-def clones_of(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
-    """Return clones of the tensors; all scalar ones, such as an optimizer's step counts, share one kernel launch."""
-    are_numbers = [
-        kind is torch.Tensor and not tensor.ndim for kind, tensor in zip(map(type, tensors), tensors, strict=True)
-    ]
-    clone_each = partial(map, torch.Tensor.clone)
-    clone_all = getattr(torch, "_foreach_clone", clone_each)  # older releases lack it
-    with torch.no_grad():
-        return map_either(are_numbers, tensors, clone_all, clone_each)
-
-
-def on_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return the tensor in host memory: itself, or a copy if it is on a device."""
-    return tensor.cpu()

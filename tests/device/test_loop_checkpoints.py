@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 import elaswave as ew
 from elaswave.script.kept import Kept
 from elaswave.script.loop import checkpoints
-from elaswave.state import states
+from elaswave.state import state_copies
 from elaswave.state.checkpoint import kept_file
 
 
@@ -80,7 +80,7 @@ def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch:
 def test_a_step_does_not_wait_for_the_copy_of_a_checkpoint(room: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The device makes the copy if it has room for it."""
     monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: room)
-    fetch, behind = states.on_host, list[bool]()
+    fetch, behind = state_copies.on_host, list[bool]()
 
     def late(tensor: torch.Tensor) -> torch.Tensor:
         if not tensor.is_cpu:
@@ -88,7 +88,7 @@ def test_a_step_does_not_wait_for_the_copy_of_a_checkpoint(room: int, tmp_path: 
         return fetch(tensor)
 
     AFTER.clear()
-    monkeypatch.setattr(states, "on_host", late)
+    monkeypatch.setattr(state_copies, "on_host", late)
     weights = train(tmp_path, "--checkpoint.every_steps=2", "--checkpoint.keep=9")
     assert set(behind) == {room > 0}
     assert torch.equal(kept_file.read(tmp_path / "step-00000002")["kept"][0]["weight"], weights[1])

@@ -98,7 +98,7 @@ NOT_RELIED_ON = {
     "launch/worker/late_compiler.py": "_use_grad",
     "launch/agent/output.py": "_stdout_tail _stderr_tail",
     "state/checkpoint/tensors.py": "torch.distributed.checkpoint._fsspec_filesystem:FsspecReader",
-    "state/states.py": "_foreach_clone",
+    "state/state_copies.py": "_foreach_clone",
     "script/loop/shared_batches.py": "_c10d_functional",
     "script/variables/library_objects.py": "_queue _weakrefset _frozen_importlib",
     "script/variables/objects.py": "_metric_attributes",

@@ -27,6 +27,7 @@ from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Manifest, Outcome
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
+from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
 from elaswave.state.zero.layout import Layout
 from elaswave.state.zero.schema import MASTER
 
@@ -69,7 +70,7 @@ def read_flat_shard(
 
 
 def checkpoint_part(
-    unsharded: Any, leaves: tuple[states.ShardedLeaf, ...], grid: Grid, index: int, writers: str, manifest: Manifest
+    unsharded: Any, leaves: tuple[ShardedLeaf, ...], grid: Grid, index: int, writers: str, manifest: Manifest
 ) -> CheckpointPart:
     """Describe part `index` of a checkpoint: all that a worker needs to write it, except the shard's bytes.
 
@@ -87,7 +88,7 @@ def checkpoint_part(
     )
 
 
-def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[states.ShardedLeaf, ...]]:
+def _with_frozen_leaves(snapshot: ShardVersion) -> tuple[Any, tuple[ShardedLeaf, ...]]:
     """Return a snapshot's unsharded part and leaves, with the frozen parameters appended as sharded tensors.
 
     So a checkpoint needs no other file.
@@ -227,16 +228,16 @@ class ShardSaver(checkpoints.StateSaver):
             and self.informs_user
         ):
             log.info(NOW_COMPACT)
-        if readers is not None and (stored := states.marked_leaves(state)):
+        if readers is not None and (stored := marked_leaves(state)):
             leaves = self._divided_as_model(folder, stored)
             if leaves != stored:
-                state = states.replace_marks(state, lambda number, _: leaves[number].mark(number))
+                state = replace_marks(state, lambda number, _: leaves[number].mark(number))
                 if self.informs_user:
                     log.info(NOW_DIVIDED)
             state[SHARD_READER] = self._shard_reader(folder, leaves, unit_sizes(stored), readers)
         return state
 
-    def _divided_as_model(self, folder: Path, stored: Sequence[states.ShardedLeaf]) -> tuple[states.ShardedLeaf, ...]:
+    def _divided_as_model(self, folder: Path, stored: Sequence[ShardedLeaf]) -> tuple[ShardedLeaf, ...]:
         """Adapt the descriptions of a checkpoint's sharded tensors to this run's model parallelism.
 
         So a run can resume with another expert parallelism. Raises ConfigError if a tensor is divided incompatibly.
@@ -244,7 +245,7 @@ class ShardSaver(checkpoints.StateSaver):
         degrees = self._script_grid().degrees
         parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
         parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
-        leaves = list[states.ShardedLeaf]()
+        leaves = list[ShardedLeaf]()
         for leaf in stored:
             if (divided := divided_anew(leaf, parameters)) is None:
                 why = f"has layers that are divided by {leaf.partners}; use as many partners, or its weights"
@@ -253,7 +254,7 @@ class ShardSaver(checkpoints.StateSaver):
         return tuple(leaves)
 
     def _shard_reader(
-        self, folder: Path, leaves: tuple[states.ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
+        self, folder: Path, leaves: tuple[ShardedLeaf, ...], stored_sizes: Sequence[int], readers: Group
     ) -> Callable[[Grid, int], torch.Tensor]:
         """Return a function that reads one shard of the checkpoint, given a grid and the shard's number.
 

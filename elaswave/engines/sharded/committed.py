@@ -20,7 +20,7 @@ from elaswave.engines.sharded.split_state import SplitState, split_state
 from elaswave.engines.sharded.torch_patches import detaching_locally
 from elaswave.links.reports import Summary, concatenation, exchange
 from elaswave.script.loop.state import state_of
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -17,7 +17,7 @@ from elaswave.engines.sharded.fsdp.dtensors import local_of, own_rows, rows_in, 
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory import shards_of_buffers
 from elaswave.state.mapped_tensors import bytes_of
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 
 @lru_cache(maxsize=8)

@@ -28,7 +28,8 @@ from elaswave.errors import Differs, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.state.mapped_tensors import FileRegion, bytes_of
 from elaswave.state.numerics.digests import Digests, Form, Piece, combine, digest, digest_of_all, flat, form_of
-from elaswave.state.states import ShardedLeaf, map_items
+from elaswave.state.sharded_leaves import ShardedLeaf
+from elaswave.state.states import map_items
 
 FROZEN = "elaswave.frozen"  # with its number, marks the place of such a parameter in a state
 CHUNK_BYTES = 2 << 20  # read at a time; it is digested while it is in the processor's cache

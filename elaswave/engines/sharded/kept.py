@@ -17,8 +17,9 @@ from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.script.kept import Kept, is_sharded
-from elaswave.state import states
+from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, Piece, form_of, whole_piece
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 
 class ShardedKept(Kept):
@@ -78,7 +79,8 @@ class ShardedKept(Kept):
             return super()._load_object(kept_object, state)
         with self.by_row.shown_to(kept_object):
             return super()._load_object(
-                kept_object, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
+                kept_object,
+                state_copies.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor),
             )
 
     def names_by_id(self) -> dict[int, str]:
@@ -135,7 +137,7 @@ class ShardedKept(Kept):
         return digests
 
 
-def _is_first_holder(leaf: states.ShardedLeaf, partner: int) -> bool:
+def _is_first_holder(leaf: ShardedLeaf, partner: int) -> bool:
     """Return whether this partner of a model-parallel group counts its part of a tensor, as none before has it."""
     return leaf.is_divided or partner % leaf.partners == 0
 

@@ -17,8 +17,7 @@ from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.split_state import split_state
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
-from elaswave.state import states
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf, is_mark, replace_marks
 
 
 def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torch.device) -> None:
@@ -52,7 +51,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], shards: LocalShards)
     for weight, (number, leaf) in _weights_with_placeholders(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
             weights[number] = with_rows(copy_in_pieces(own_rows(weight), shards[number]), weight)
-    return states.replace_marks(
+    return replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )
 
@@ -69,7 +68,7 @@ def preserving_states(kept: ShardedKept) -> Iterator[None]:
     after = split_state(kept.states(), kept.grid.degrees)
     for kept_object, state, new_state in zip(kept.objects, before.unsharded, after.unsharded, strict=True):
         if digest_of_state(state) != digest_of_state(new_state):
-            kept.load_one(kept_object, states.replace_marks(state, lambda number, _: before.tensors[number]))
+            kept.load_one(kept_object, replace_marks(state, lambda number, _: before.tensors[number]))
 
 
 def _weights_with_placeholders(
@@ -79,5 +78,5 @@ def _weights_with_placeholders(
     for module, state in zip(kept.objects, unsharded["kept"], strict=False):
         if isinstance(module, nn.Module) and isinstance(state, Mapping):
             for name, weight in kept.module_states.state_of(module).items():
-                if is_sharded(weight) and states.is_mark(state.get(name)):
-                    yield weight, states.replace_marks(state[name], lambda number, leaf: (number, leaf))
+                if is_sharded(weight) and is_mark(state.get(name)):
+                    yield weight, replace_marks(state[name], lambda number, leaf: (number, leaf))

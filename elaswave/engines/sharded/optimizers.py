@@ -18,7 +18,7 @@ from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
 from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
 from elaswave.engines.sharded.fsdp.plain_optimizers import plain_parameters, plain_states, sharded_state
 from elaswave.script.kept import is_sharded
-from elaswave.state.states import copy_state, map_either
+from elaswave.state.state_copies import copy_state, map_either
 
 
 def use_shards(optimizer: torch.optim.Optimizer, sharded_of: Mapping[nn.Parameter, nn.Parameter]) -> None:

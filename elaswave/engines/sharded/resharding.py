@@ -14,7 +14,7 @@ from elaswave.base.ranges import Range, Ranges
 from elaswave.config import ZeroLayout
 from elaswave.engines.sharded.fsdp.dtensors import rows_of
 from elaswave.engines.sharded.grid import Grid
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 from elaswave.state.zero.layout import Layout, Transfer
 
 

@@ -17,7 +17,7 @@ from elaswave.engines.sharded.resharding import layout
 from elaswave.engines.sharded.shard_versions import ShardVersion, newest
 from elaswave.errors import LaunchError, Unrecoverable
 from elaswave.state import states
-from elaswave.state.states import marked_leaves
+from elaswave.state.sharded_leaves import marked_leaves
 from elaswave.state.zero import ring
 
 if TYPE_CHECKING:

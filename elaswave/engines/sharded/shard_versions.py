@@ -16,7 +16,7 @@ from elaswave.engines.sharded.frozen import FrozenShard
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.resharding import layout
 from elaswave.state.numerics.digests import Digests, Piece, combine
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
 

@@ -19,8 +19,8 @@ from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, kinds_of
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Degrees, Grid
-from elaswave.state import states
-from elaswave.state.states import ShardedLeaf
+from elaswave.state import state_copies
+from elaswave.state.sharded_leaves import ShardedLeaf, replace_marks
 
 
 class SplitState(NamedTuple):
@@ -65,12 +65,12 @@ def split_state(state: Any, degrees: Degrees, frozen: Mapping[Hashable, int] | N
             return marks_of(sharded)
         numbers = [*map(frozen.get, map(memory_of, sharded))]
         of_frozen = [(FROZEN, number) for number in numbers if number is not None]
-        return states.map_either([number is None for number in numbers], sharded, marks_of, lambda _: of_frozen)
+        return state_copies.map_either([number is None for number in numbers], sharded, marks_of, lambda _: of_frozen)
 
     def of_all(some: list[torch.Tensor]) -> Iterable[Any]:
-        return states.map_either(map(isinstance, some, repeat(DTensor)), some, of_sharded, states.clones_of)
+        return state_copies.map_either(map(isinstance, some, repeat(DTensor)), some, of_sharded, state_copies.clones_of)
 
-    unsharded = states.replace_tensors(state, of_all)
+    unsharded = state_copies.replace_tensors(state, of_all)
     return SplitState(unsharded, tensors, tuple(leaves))
 
 
@@ -90,6 +90,4 @@ def with_shard(
     device = first_unit.fsdp_params[0].sharded_param.device
     kinds = kinds_of(units)
     local_shards = LocalShards(shard, leaves, grid, rank)
-    return states.replace_marks(
-        unsharded, lambda number, leaf: dtensor_for(local_shards.copy_on(device, number), leaf, kinds)
-    )
+    return replace_marks(unsharded, lambda number, leaf: dtensor_for(local_shards.copy_on(device, number), leaf, kinds))

@@ -23,7 +23,7 @@ from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.tensors import write
-from elaswave.state.states import marked_leaves
+from elaswave.state.sharded_leaves import marked_leaves
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:

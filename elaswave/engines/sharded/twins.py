@@ -15,7 +15,7 @@ from elaswave.engines.sharded.flat_shards import LocalShards
 from elaswave.engines.sharded.fsdp.dtensors import own_rows
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.script.kept import is_sharded
-from elaswave.state import states
+from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, flat
 
 Numbers = Mapping[Hashable, int]  # by `memory_of` a sharded tensor: its place in a state
@@ -77,7 +77,9 @@ class Twins:
                 self.parameters[owner][index] = twin
                 twins.append((twin, rows))
                 shared_states.append({name: None if name in rows else value for name, value in state.items()})
-        for (twin, rows), state in zip(twins, states.replace_tensors(shared_states, states.clones_of), strict=True):
+        for (twin, rows), state in zip(
+            twins, state_copies.replace_tensors(shared_states, state_copies.clones_of), strict=True
+        ):
             if state:
                 optimizer.state[twin] = state | rows
 

@@ -27,7 +27,7 @@ from elaswave.errors import NotElastic
 from elaswave.script.kept import is_sharded
 from elaswave.script.optimizer_trials import step_apart, steps_by_row, why_not_whole
 from elaswave.state import states
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine

@@ -13,6 +13,7 @@ from elaswave.errors import ConfigError
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
 from elaswave.state.checkpoint.folders import KEPT_FILE, MANIFEST_FILE, RESUME_SETTING, Manifest, Outcome
+from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
 
 if TYPE_CHECKING:
     from elaswave.state.checkpoint.tensors import PieceTable
@@ -68,12 +69,12 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     """
     is_sharded = folders.read_manifest(folder).num_parts > 0
     state = _load(folder, "cpu", states.from_storable)
-    if not (is_sharded and fills_marks and states.marked_leaves(state)):
+    if not (is_sharded and fills_marks and marked_leaves(state)):
         return state
     from elaswave.state.checkpoint.tensors import read_table  # this import takes a second
 
-    firsts = [*accumulate((leaf.partners for leaf in states.marked_leaves(state)), initial=0)]
-    return states.replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
+    firsts = [*accumulate((leaf.partners for leaf in marked_leaves(state)), initial=0)]
+    return replace_marks(state, partial(_read_whole_tensor, folder, read_table(folder), firsts))
 
 
 def loop_index_of(folder: Path) -> int:
@@ -96,7 +97,7 @@ def _load(folder: Path, device: str, convert: Callable[[Any], Any]) -> Any:
 
 
 def _read_whole_tensor(
-    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: states.ShardedLeaf
+    folder: Path, table: "PieceTable", firsts: Sequence[int], number: int, leaf: ShardedLeaf
 ) -> torch.Tensor:
     """Read a sharded tensor of a checkpoint as one unsharded tensor.
 

@@ -28,7 +28,7 @@ from elaswave.script.variables.changes import Changes, differing_columns, format
 from elaswave.script.variables.script import Script
 from elaswave.script.variables.undo import Undo
 from elaswave.script.variables.values import UNKNOWN, Values, digest_of, to_send
-from elaswave.state import states
+from elaswave.state import state_copies, states
 
 
 def sent(value):
@@ -304,4 +304,4 @@ def test_what_is_to_be_sent_stays_data_whatever_a_thread_of_the_script_adds(make
         container[3] = threading.Lock()
     else:
         (container.add if isinstance(container, set) else container.append)(threading.Lock())
-    assert repr(sent(states.copy_state(data, torch.clone))) == expected
+    assert repr(sent(state_copies.copy_state(data, torch.clone))) == expected

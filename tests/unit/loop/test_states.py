@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.errors import ConfigError
-from elaswave.state import states
+from elaswave.state import state_copies, states
 
 
 class Colour(Enum):
@@ -96,7 +96,7 @@ def test_what_cannot_be_stored_is_named_by_its_place(value, place):
 def test_states_without_such_values_are_returned_as_they_are():
     old = {"kept": [OrderedDict(weight=torch.ones(2)), {"milestones": Counter([3])}], "step": 3}
     assert str(states.from_storable(old)) == str(old)
-    assert str(states.copy_state(old, torch.clone)) == str(old)
+    assert str(state_copies.copy_state(old, torch.clone)) == str(old)
 
 
 def test_a_packed_state_is_json_beside_its_tensors():

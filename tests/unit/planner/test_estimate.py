@@ -10,7 +10,7 @@ from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.flat_shards import buffer_bytes
 from elaswave.engines.sharded.grid import Grid, fit_grid
 from elaswave.engines.sharded.memory import PEER_BYTES
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 SMALL = JobSize(model_parameters=1e9, deterministic_flops=494e12, python_calls=1e12)
 

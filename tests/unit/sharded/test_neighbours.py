@@ -11,7 +11,7 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.resharding import layout
 from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_of
 from elaswave.engines.sharded.twins import StepDigests, outvoted
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from support.fake_group import FakeNetwork
 from elaswave.engines.sharded import resharding
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.resharding import layout, transfers_of
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 
 

@@ -29,7 +29,7 @@ from elaswave.engines.sharded.sums import Reduce
 from elaswave.errors import ConfigError
 from elaswave.integrations.sharding.to_main import gather_to_main
 from elaswave.script.replay.shortcuts import give_zero_gradients, give_zero_moments
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}

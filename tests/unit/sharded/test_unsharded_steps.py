@@ -22,7 +22,7 @@ from elaswave.errors import ConfigError
 from elaswave.lab.continual.binary import FieldAdam
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.lab.continual.ewc import ElasticSGD
-from elaswave.state.states import WHOLE, ShardedLeaf
+from elaswave.state.sharded_leaves import WHOLE, ShardedLeaf
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
 
