@@ -20,6 +20,7 @@ from elaswave.launch.bootstrap import EXIT_REFUSED
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
 
 checkpoint = Lazy("torch.distributed.checkpoint")
 format_utils = Lazy("torch.distributed.checkpoint.format_utils")
@@ -27,7 +28,7 @@ EVERY = ("--checkpoint.every_steps=2", "--checkpoint.keep=10")
 
 
 def steps_in(folder: Path) -> list[int]:
-    return [folders.read_manifest(path).step for path in folders.list_checkpoints(folder / folders.SUBFOLDER)]
+    return [read_manifest(path).step for path in folders.list_checkpoints(folder / folders.SUBFOLDER)]
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow), 4])
@@ -55,7 +56,7 @@ def test_kills_between_writing_and_after_resuming(
         assert digests(job.wait()) == reference
     assert steps_in(tmp_path / "first")[-1] == 6
     start = folders.list_checkpoints(tmp_path / "first" / folders.SUBFOLDER)[0]
-    step = folders.read_manifest(start).step
+    step = read_manifest(start).step
     resume = [f"--checkpoint.resume={start}", *settings]
     with MiniJob(
         starter, tmp_path / "again", overrides=resume, workers=3, faults=fault([1], "commit", step + 1)
@@ -136,7 +137,7 @@ def written(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_torch_reads_what_is_written(written: Path, tmp_path: Path):
-    told = folders.read_manifest(written)
+    told = read_manifest(written)
     format_utils.dcp_to_torch_save(written, tmp_path / "all.pt")
     state = torch.load(tmp_path / "all.pt", weights_only=True)
     for name, shape in told.shapes.items():
@@ -156,7 +157,7 @@ def test_state_that_is_gone_names_the_checkpoint_to_go_on_from(starter: Starter,
                 job.wait(timeout_s=30)
         assert sorted(job.statuses) == [-9, EXIT_REFUSED, EXIT_REFUSED, EXIT_REFUSED], job.log()
         advice = job.log().partition("--checkpoint.resume=")[2].split()[0]
-    start = folders.read_manifest(Path(advice)).step
+    start = read_manifest(Path(advice)).step
     overrides = [f"--checkpoint.resume={advice}", f"--training.steps={start + 2}"]
     with MiniJob(starter, tmp_path / "again", steps=1000, overrides=overrides, workers=2) as job:
         history = job.wait()
@@ -179,9 +180,9 @@ def _lose_a_file(folder: Path) -> None:
 
 
 def _other_model(folder: Path) -> None:
-    values = json.loads((folder / folders.MANIFEST_FILE).read_text())
+    values = json.loads((folder / MANIFEST_FILE).read_text())
     values["config"]["model"]["width"] = 64
-    (folder / folders.MANIFEST_FILE).write_text(json.dumps(values))
+    (folder / MANIFEST_FILE).write_text(json.dumps(values))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from support.training import MiniJob, Starter, digests, fault
 from test_own_loop import SCRIPT, alone, bits
 
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import MANIFEST_FILE
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 FAINT = ("--optimizer.lr=1e-39", "--optimizer.schedule=constant", "--optimizer.warmup_steps=0")
 """Every update of a weight that begins at zero is a denormal."""

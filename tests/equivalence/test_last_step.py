@@ -3,6 +3,7 @@
 from support.training import MiniJob, digests
 
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 
 KEEPING = ("--checkpoint.save_last=true", "--parallelism.stages=2")
 
@@ -14,7 +15,7 @@ def test_only_a_run_that_names_it_resumes_from_it(starter, folder):
         with MiniJob(starter, run, workers=2, steps=steps[-1], overrides=words) as job:
             trained = digests(job.wait())
         assert [*trained] == steps
-        assert folders.read_manifest(folders.resolve(str(run))).digest == trained[steps[-1]]
+        assert read_manifest(folders.resolve(str(run))).digest == trained[steps[-1]]
 
 
 def test_a_save_that_fails_is_a_warning(starter, folder):

@@ -13,6 +13,7 @@ from support.terminal import Terminal
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 
 SETTINGS = ["--training.steps=60", "--training.train_batch_size=16", "--training.micro_batch_size=4"]
 
@@ -33,7 +34,7 @@ def test_a_script_leaves_its_loop_and_another_start_goes_on(job: TrainJob):
     assert len(behind) == 2, shown
     assert behind[0] == behind[1]
     saved = job.run_folder / "checkpoints" / "step-00000003"
-    assert folders.read_manifest(saved).step == 3
+    assert read_manifest(saved).step == 3
     assert {e["reason"] for e in job.events if e["kind"] == "left"} == {"ended by the script"}
 
     alone = job.torchrun(2, command=command("one", *kept))
@@ -80,7 +81,7 @@ def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: Tr
     told = re.search(r"stopped after step (\d+) of 60\. To resume: .*--checkpoint.resume=(\S+)", shown)
     assert told, shown
     assert told[2].endswith(f"checkpoints/step-{int(told[1]):08d}")
-    assert folders.read_manifest(job.run_folder / "checkpoints" / f"step-{int(told[1]):08d}").step == int(told[1])
+    assert read_manifest(job.run_folder / "checkpoints" / f"step-{int(told[1]):08d}").step == int(told[1])
     assert "behind the loop" not in shown
     assert "Traceback" not in shown
     job.check_clean()
@@ -130,5 +131,5 @@ def test_a_job_whose_terminal_is_closed_saves_its_step(launcher, job: TrainJob):
     finally:
         terminal.close()
     (saved,) = folders.list_checkpoints(job.run_folder / "checkpoints")
-    assert folders.read_manifest(saved).step == max(commit.step for commit in job.history().commits)
+    assert read_manifest(saved).step == max(commit.step for commit in job.history().commits)
     assert status == 128 + signal.SIGHUP

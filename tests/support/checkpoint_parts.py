@@ -11,7 +11,7 @@ from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, tensors
-from elaswave.state.checkpoint.folders import Manifest
+from elaswave.state.checkpoint.manifests import Manifest, read_manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart
 
 SPANS = [("w", 0, 60), ("b", 60, 100)]
@@ -62,7 +62,7 @@ def check_whole(parent: Path) -> list[int]:
     """Every checkpoint there can be read and is of the step that it says; returns the steps."""
     steps = []
     for folder in folders.list_checkpoints(parent):
-        step = folders.read_manifest(folder).step
+        step = read_manifest(folder).step
         target = torch.zeros(100)
         tensors.read_into(folder, list(tensors.pieces(SPANS, [(0, 100)], {"master": target})))
         assert torch.equal(target, torch.arange(100) + 1000.0 * step)

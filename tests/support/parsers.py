@@ -35,6 +35,7 @@ from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.summary import as_json, build_report
 from elaswave.run.run_folder import CONFIG_FILE, EVENTS_FOLDER, known_before_start, of_torchrun
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, check_manifest, read_manifest
 
 SECRET, PEER = b"s" * 32, "a" * 12
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -183,8 +184,8 @@ def _file(name: str, data: bytes) -> Path:
 
 def checkpoint_manifest(data: bytes) -> None:
     """What a checkpoint says about itself, and whether a run can go on from it."""
-    folder = _file(f"checkpoint/{folders.MANIFEST_FILE}", data).parent
-    folders.check_manifest(folders.read_manifest(folder), load(None), folder)
+    folder = _file(f"checkpoint/{MANIFEST_FILE}", data).parent
+    check_manifest(read_manifest(folder), load(None), folder)
 
 
 def events(data: bytes) -> None:
@@ -261,7 +262,7 @@ _FRAMES = b"".join(
         pack(FrameKind.OFFER, epoch=5, size=8, place=0),
     )
 )
-_MANIFEST = folders.Manifest(
+_MANIFEST = Manifest(
     step=3,
     digest="00ff",
     num_parts=1,

@@ -27,7 +27,8 @@ from elaswave.engines.deepspeed.state import (
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders, storage
-from elaswave.state.checkpoint.folders import RESUME_SETTING, Outcome, is_whole_archive
+from elaswave.state.checkpoint.folders import Outcome, is_whole_archive
+from elaswave.state.checkpoint.manifests import RESUME_SETTING
 from elaswave.state.checkpoint.tensors import pieces
 from elaswave.state.zero.layout import Layout, Range, count, route
 from elaswave.state.zero.remap import Part, Remap

@@ -27,6 +27,7 @@ from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.rng import Streams
@@ -348,7 +349,7 @@ def began_with_config_rates(config: Config) -> bool:
             origin = folders.find_resumable(config, run_folder, lambda manifest: "")
         else:
             origin = folders.resolve(config.checkpoint.resume, run_folder)
-        return origin is not None and folders.read_manifest(origin).rates_by_config
+        return origin is not None and read_manifest(origin).rates_by_config
     return False
 
 

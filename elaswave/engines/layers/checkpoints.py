@@ -15,7 +15,7 @@ from elaswave.core.checkpoints import writers_of
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
 from elaswave.engines.layers.sharded_state import ShardedState
-from elaswave.state.checkpoint.folders import CONFIG_RATES
+from elaswave.state.checkpoint.manifests import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
 
 if TYPE_CHECKING:

@@ -43,7 +43,7 @@ from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Error
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import Manifest
+from elaswave.state.checkpoint.manifests import Manifest, check_manifest, read_manifest
 from elaswave.state.numerics.digests import combine, impression
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.zero.layout import Bucket, Layout, cut, diff, route, supply
@@ -90,11 +90,11 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
 
     if (universal := export.newest(str(folder))) is not None:
         return _load_universal(engine, shards, universal), None
-    manifest = folders.read_manifest(folder)
+    manifest = read_manifest(folder)
     engine.member.checkpoints.origin = folder
     engine.member.checkpoints.origin_step = manifest.step
     choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
-    changed = folders.check_manifest(manifest, engine.member.config, folder)
+    changed = check_manifest(manifest, engine.member.config, folder)
     if manifest.corpus != engine.member.data_identity:
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
     if shards.index == 0:

@@ -25,7 +25,8 @@ from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
-from elaswave.state.checkpoint.folders import Manifest, Outcome
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import Manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart, PieceTable, Span, pieces, read_into, read_table, write
 from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
 from elaswave.state.zero.layout import Layout

@@ -20,8 +20,9 @@ from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.engines.sharded.resharding import layout
 from elaswave.engines.sharded.split_state import split_state, with_shard
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import kept_file
 from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.tensors import write
 from elaswave.state.sharded_leaves import marked_leaves
 from elaswave.state.zero.schema import MASTER
@@ -137,7 +138,7 @@ def load_shards(
     state = with_shard(stored, leaves, shard, units, grid, dist.get_rank())
     with showing_masters([model, *others.values()], are_written=True):
         frozen = _load(folder, state, model, optimizers, others)
-    step = folders.read_manifest(folder).step
+    step = read_manifest(folder).step
 
     def check_frozen() -> None:
         if engine.loop.workers.has_state and engine.member.step == step:  # a later worker is checked when it joins

@@ -11,13 +11,14 @@ from typing import IO
 from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.state.checkpoint import folders, remote
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
 
 CHUNK_BYTES = 1 << 24
 
 
 def report_damage(folder: Path) -> str:
     """Read all of a checkpoint, and return what is wrong with it, with a warning to the user; empty if nothing is."""
-    is_ours = folders.is_remote(folder) or (folder / folders.MANIFEST_FILE).exists()
+    is_ours = folders.is_remote(folder) or (folder / MANIFEST_FILE).exists()
     damage = _damage_of(folder) if is_ours else _damage_of_deepspeed(folder)
     if damage:
         log.warning(f"skipping {folder}, which is damaged: {damage}")
@@ -29,10 +30,10 @@ def _damage_of(folder: Path) -> str:
 
     A newer format or a failing storage is no damage: loading reports these.
     """
-    file = folders.MANIFEST_FILE  # always the file that is being checked, for the messages below
+    file = MANIFEST_FILE  # always the file that is being checked, for the messages below
     try:
         manifest = json.loads((folder / file).read_text())
-        if manifest["format"] != folders.FORMAT:
+        if manifest["format"] != FORMAT:
             return ""  # a newer release has written it; loading reports that
         is_sharded = manifest["num_parts"] > 0
         is_of_loop = manifest["config"].get("model", {}).get("name") == LOOP_MODEL_NAME

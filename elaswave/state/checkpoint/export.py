@@ -16,7 +16,8 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from elaswave.base import files
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, lease, storage
-from elaswave.state.checkpoint.folders import RESUME_SETTING, is_whole_archive, write_file
+from elaswave.state.checkpoint.folders import is_whole_archive, write_file
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.checkpoint.tensors import Piece, pieces, read_into, read_table, reader_of
 from elaswave.state.zero.schema import MASTER
 
@@ -211,9 +212,9 @@ def _files_by_parameter(folder: Path) -> Iterator[list[Path]]:
             yield [Path(parameter_folder) / name for name in names]
 
 
-def export_universal(folder: Path, target: Path) -> folders.Manifest:
+def export_universal(folder: Path, target: Path) -> Manifest:
     """Convert a complete checkpoint, with optimizer state, to a universal one of DeepSpeed: `target`/step-<number>."""
-    manifest = folders.read_manifest(folder)
+    manifest = read_manifest(folder)
     stored = reader_of(folder).read_metadata().state_dict_metadata
     unfinished = unfinished_path(target, manifest.step)
     table = read_table(folder)
@@ -240,9 +241,9 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
     return manifest
 
 
-def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Manifest:
+def export(folder: Path, target: Path, state: Sequence[str] = ()) -> Manifest:
     """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
-    manifest = folders.read_manifest(folder)
+    manifest = read_manifest(folder)
     write_safetensors(target, read_parameters(folder, state), manifest)
     return manifest
 
@@ -251,7 +252,7 @@ def read_parameters(folder: Path, state: Sequence[str] = ()) -> dict[str, torch.
     """Return the tensors that `export` writes, by name: the parameters, and these kinds of optimizer `state`."""
     wanted = list[Piece]()
     named = dict[str, torch.Tensor]()
-    for name, shape in folders.read_manifest(folder).shapes.items():
+    for name, shape in read_manifest(folder).shapes.items():
         size = math.prod(shape)
         tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}
         wanted += pieces([(name, 0, size)], [(0, size)], tensors)
@@ -260,7 +261,7 @@ def read_parameters(folder: Path, state: Sequence[str] = ()) -> dict[str, torch.
     return named
 
 
-def write_safetensors(target: Path, tensors: Mapping[str, torch.Tensor], manifest: folders.Manifest) -> None:
+def write_safetensors(target: Path, tensors: Mapping[str, torch.Tensor], manifest: Manifest) -> None:
     """Write tensors, which must not share memory, as a safetensors file; it appears complete or not at all."""
     metadata = {"step": str(manifest.step), "digest": manifest.digest, "format": "pt"}
     try:

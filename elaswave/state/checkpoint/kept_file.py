@@ -12,7 +12,8 @@ import torch
 from elaswave.errors import ConfigError
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, remote, storage, uploads
-from elaswave.state.checkpoint.folders import KEPT_FILE, MANIFEST_FILE, RESUME_SETTING, Manifest, Outcome
+from elaswave.state.checkpoint.folders import KEPT_FILE, Outcome
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves, replace_marks
 
 if TYPE_CHECKING:
@@ -67,7 +68,7 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     Raises a ConfigError if it can't be read, or is of another kind of training. The stored state has only a placeholder
     (a mark) for each sharded tensor; with `fills_marks`, the unsharded tensor is read in its place.
     """
-    is_sharded = folders.read_manifest(folder).num_parts > 0
+    is_sharded = read_manifest(folder).num_parts > 0
     state = _load(folder, "cpu", states.from_storable)
     if not (is_sharded and fills_marks and marked_leaves(state)):
         return state
@@ -79,7 +80,7 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
 
 def loop_index_of(folder: Path) -> int:
     """Return which of the script's loops has written a checkpoint; its tensors aren't loaded."""
-    folders.read_manifest(folder)  # raises for another format
+    read_manifest(folder)  # raises for another format
     return _load(folder, "meta", lambda stored: stored["loop"])
 
 
@@ -122,7 +123,7 @@ def weights_in(folder: Path) -> dict[str, torch.Tensor]:
     With several modules, each name begins with the module's number.
     """
     states_left = iter(read(folder)["kept"])
-    shapes = folders.read_manifest(folder).shapes
+    shapes = read_manifest(folder).shapes
     module_states = list[Mapping[str, Any]]()
     for number in dict.fromkeys(name.partition(".")[0] for name in shapes):
         wanted = {name.partition(".")[2]: shape for name, shape in shapes.items() if name.startswith(f"{number}.")}

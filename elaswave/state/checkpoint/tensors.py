@@ -31,7 +31,8 @@ from torch.distributed.checkpoint.storage import WriteResult
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, remote, storage, uploads
-from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, Outcome, UnseenPart, WrittenPart
+from elaswave.state.checkpoint.folders import METADATA, Outcome, UnseenPart, WrittenPart
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest
 from elaswave.state.checkpoint.partial_reads import open_for_pieces, read_elements
 from elaswave.state.zero.schema import MASTER
 
@@ -379,7 +380,7 @@ def _publish_by_rename(part: CheckpointPart, unfinished: Path, final: Path) -> b
     except FileNotFoundError:
         raise UnseenPart(part.index, unfinished) from None
     write_metadata(taken, metadata)
-    folders.write_file(taken / folders.MANIFEST_FILE, part.manifest.to_json())
+    folders.write_file(taken / MANIFEST_FILE, part.manifest.to_json())
     folders.publish(taken, final)
     return True
 

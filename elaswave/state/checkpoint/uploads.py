@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from elaswave.state.checkpoint import folders, lease, remote
-from elaswave.state.checkpoint.folders import MANIFEST_FILE
+from elaswave.state.checkpoint.manifests import MANIFEST_BYTES_MAX, MANIFEST_FILE
 
 DATA_PREFIX = "data-"
 NO_FILES: Mapping[str, bytes] = {}
@@ -61,7 +61,7 @@ def publish(
 
 def _manifest_in(folder: Path) -> bytes | None:
     try:
-        return remote.read_start(folder / MANIFEST_FILE, folders.MANIFEST_BYTES_MAX)
+        return remote.read_start(folder / MANIFEST_FILE, MANIFEST_BYTES_MAX)
     except FileNotFoundError:
         return None
 

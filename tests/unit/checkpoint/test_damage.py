@@ -12,6 +12,7 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import export, folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE
 
 VALUES = torch.arange(100) + 0.5
 RUN, NEXT_RUN = "20260101-000000-job", "20260101-000001-job"
@@ -50,7 +51,7 @@ CASES = [
     *((write_kept, folders.KEPT_FILE, harm) for harm in (flip_a_value, cut_short, Path.unlink)),
     *((write_universal, "zero/w/exp_avg.pt", harm) for harm in (flip_a_value, cut_short)),
     (write_sharded, folders.METADATA, cut_short),
-    (write_kept, folders.MANIFEST_FILE, cut_short),
+    (write_kept, MANIFEST_FILE, cut_short),
 ]
 
 
@@ -85,5 +86,5 @@ def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm,
 
 
 def test_one_of_a_newer_release_is_not_damaged(tmp_path: Path):
-    (tmp_path / folders.MANIFEST_FILE).write_text(json.dumps({"format": folders.FORMAT + 1}))
+    (tmp_path / MANIFEST_FILE).write_text(json.dumps({"format": FORMAT + 1}))
     assert not report_damage(tmp_path)

@@ -12,13 +12,14 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run import run_folder
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import FORMAT, MANIFEST_FILE, Manifest, check_manifest, read_manifest
 
 
 def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -> Path:
     for step in steps:
         folder = folders.path_of_step(parent, step)
         folder.mkdir(parents=True)
-        whole = folders.Manifest(
+        whole = Manifest(
             step=step,
             digest="00ff",
             num_parts=1,
@@ -29,7 +30,7 @@ def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -
             versions={"torch": "2"},
             run=run,
         )
-        folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
+        folders.write_file(folder / MANIFEST_FILE, whole.to_json())
     return parent
 
 
@@ -113,15 +114,15 @@ def test_a_whole_checkpoint_of_an_earlier_run_gives_way(tmp_path: Path):
 
 def test_a_manifest_comes_back_as_it_was(tmp_path: Path):
     made(tmp_path, 4)
-    found = folders.read_manifest(folders.path_of_step(tmp_path, 4))
+    found = read_manifest(folders.path_of_step(tmp_path, 4))
     assert (found.step, found.scalars, found.shapes) == (4, {"0.step": 3.0}, {"w": (2, 3)})
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"format": 2}', '{"format": 1}', "null"])
 def test_a_manifest_that_is_none_is_refused(tmp_path: Path, text: str):
-    (tmp_path / folders.MANIFEST_FILE).write_text(text)
+    (tmp_path / MANIFEST_FILE).write_text(text)
     with pytest.raises(ConfigError, match="choose another checkpoint"):
-        folders.read_manifest(tmp_path)
+        read_manifest(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -135,37 +136,35 @@ def test_a_manifest_that_is_none_is_refused(tmp_path: Path, text: str):
 def test_another_kind_of_run_is_refused(tmp_path: Path, config: dict, told: str):
     folder = folders.path_of_step(made(tmp_path, 9), 9)
     with pytest.raises(ConfigError, match=told):
-        folders.check_manifest(folders.read_manifest(folder), from_mapping(config), folder)
+        check_manifest(read_manifest(folder), from_mapping(config), folder)
 
 
 def test_settings_that_change_the_bits_are_told(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 4), 4)
     config = from_mapping({"optimizer": {"lr": 0.5}, "elasticity": {"spares": 3}})
-    assert folders.check_manifest(folders.read_manifest(folder), config, folder) == ("optimizer.lr = 0.5, was 0.003",)
+    assert check_manifest(read_manifest(folder), config, folder) == ("optimizer.lr = 0.5, was 0.003",)
 
 
 def test_settings_that_are_younger_than_a_checkpoint_had_their_defaults(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 1), 1)
-    path = folder / folders.MANIFEST_FILE
+    path = folder / MANIFEST_FILE
     values = json.loads(path.read_text())
     for section, name in (("model", "heads"), ("training", "device")):
         values["config"].get(section, {}).pop(name, None)
     path.write_text(json.dumps(values))
     now = from_mapping({"training": {"device": "cpu"}})
-    assert folders.check_manifest(folders.read_manifest(folder), now, folder) == (
-        "training.device = 'cpu', was 'auto'",
-    )
+    assert check_manifest(read_manifest(folder), now, folder) == ("training.device = 'cpu', was 'auto'",)
     with pytest.raises(ConfigError, match="heads"):
-        folders.check_manifest(folders.read_manifest(folder), from_mapping({"model": {"heads": 2}}), folder)
+        check_manifest(read_manifest(folder), from_mapping({"model": {"heads": 2}}), folder)
 
 
 def test_settings_that_are_younger_than_this_release_are_refused_or_told(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 1), 1)
-    whole = folders.read_manifest(folder)
+    whole = read_manifest(folder)
 
     def check(section: str, name: str, value: object) -> tuple[str, ...]:
         then = {**whole.config, section: {**whole.config.get(section, {}), name: value}}
-        return folders.check_manifest(replace(whole, config=then), from_mapping({}), folder)
+        return check_manifest(replace(whole, config=then), from_mapping({}), folder)
 
     assert check("model", "later", 0) == ()
     assert check("optimizer", "later", True) == ("optimizer.later is not known to this release, was True",)
@@ -174,32 +173,30 @@ def test_settings_that_are_younger_than_this_release_are_refused_or_told(tmp_pat
 
 
 def test_a_run_that_does_as_before_with_denormals_reports_no_difference(tmp_path: Path):
-    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 1), 1))
+    whole = read_manifest(folders.path_of_step(made(tmp_path, 1), 1))
 
     def changed(then: str, now: str) -> tuple[str, ...]:
         config = {**whole.config, "training": {**whole.config["training"], "denormals": then}}
-        return folders.check_manifest(
-            replace(whole, config=config), from_mapping({"training": {"denormals": now}}), tmp_path
-        )
+        return check_manifest(replace(whole, config=config), from_mapping({"training": {"denormals": now}}), tmp_path)
 
     assert changed("flush", "auto") == changed("keep", "auto") == ()
     assert changed("flush", "keep") == ("training.denormals = 'keep', was 'flush'",)
 
 
 def test_a_checkpoint_of_a_newer_format_says_so(tmp_path: Path):
-    path = folders.path_of_step(made(tmp_path, 1), 1) / folders.MANIFEST_FILE
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": folders.FORMAT + 1}))
+    path = folders.path_of_step(made(tmp_path, 1), 1) / MANIFEST_FILE
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": FORMAT + 1}))
     with pytest.raises(ConfigError, match="a newer release"):
-        folders.read_manifest(path.parent)
+        read_manifest(path.parent)
 
 
 def test_values_that_are_no_settings_do_not_pass(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 4), 4)
-    values = json.loads((folder / folders.MANIFEST_FILE).read_text())
+    values = json.loads((folder / MANIFEST_FILE).read_text())
     values["digest"] = "zz"
-    (folder / folders.MANIFEST_FILE).write_text(json.dumps(values))
+    (folder / MANIFEST_FILE).write_text(json.dumps(values))
     with pytest.raises(ConfigError):
-        folders.read_manifest(folder)
+        read_manifest(folder)
 
 
 def run_of(parent: Path, name: str, *steps: int, config: dict | None = None) -> Path:
@@ -269,26 +266,24 @@ def refusal(call, *arguments) -> ConfigError:
 
 def test_every_refusal_names_the_checkpoint_that_it_means(tmp_path: Path):
     folder = folders.path_of_step(made(tmp_path, 9), 9)
-    whole = folders.read_manifest(folder)
+    whole = read_manifest(folder)
     newer = replace(whole, config={**whole.config, "model": {"later": 3}})
     (tmp_path / "file").touch()
     for path, error, words in (
-        (folder, refusal(folders.check_manifest, whole, from_mapping({"model": {"width": 64}}), folder), "width"),
-        (folder, refusal(folders.check_manifest, whole, from_mapping({"training": {"steps": 8}}), folder), "beyond"),
-        (folder, refusal(folders.check_manifest, newer, from_mapping({}), folder), "does not know"),
+        (folder, refusal(check_manifest, whole, from_mapping({"model": {"width": 64}}), folder), "width"),
+        (folder, refusal(check_manifest, whole, from_mapping({"training": {"steps": 8}}), folder), "beyond"),
+        (folder, refusal(check_manifest, newer, from_mapping({}), folder), "does not know"),
         (folder, refusal(folders.resolve, str(tmp_path), None, lambda _: "torn"), "no older whole checkpoint: torn; r"),
-        (tmp_path, refusal(folders.read_manifest, tmp_path), "there is no elaswave.json"),
+        (tmp_path, refusal(read_manifest, tmp_path), "there is no elaswave.json"),
         (tmp_path / "file", refusal(folders.resolve, str(tmp_path / "file")), "is a file"),
         (tmp_path / "none", refusal(folders.resolve, str(tmp_path / "none")), "no such folder"),
-        (tmp_path / "file", refusal(folders.read_manifest, tmp_path / "file"), "cannot be used"),
+        (tmp_path / "file", refusal(read_manifest, tmp_path / "file"), "cannot be used"),
         ("what://x", refusal(folders.resolve, "what://x"), "cannot be used"),
         ("auto", refusal(folders.find_resumable, from_mapping({}), None, lambda _: ""), "no run folder"),
     ):
         assert str(error).startswith(f"checkpoint.resume = '{path}'")
         assert words in str(error)
-    assert folders.check_manifest(whole, from_mapping({"training": {"steps": 9}}), folder) == (
-        "training.steps = 9, was 100",
-    )
+    assert check_manifest(whole, from_mapping({"training": {"steps": 9}}), folder) == ("training.steps = 9, was 100",)
 
 
 def test_the_name_of_a_run_leads_to_a_hint_at_its_folder(tmp_path: Path, monkeypatch):
@@ -311,16 +306,16 @@ def test_the_name_of_a_run_leads_to_a_hint_at_its_folder(tmp_path: Path, monkeyp
     ids=range(5),
 )
 def test_what_is_wrong_with_a_manifest_is_told(tmp_path: Path, monkeypatch, text: str, words: str):
-    monkeypatch.setattr(folders, "MANIFEST_BYTES_MAX", 2**20)
-    (tmp_path / folders.MANIFEST_FILE).write_text(text)
-    assert words in str(refusal(folders.read_manifest, tmp_path))
+    monkeypatch.setattr("elaswave.state.checkpoint.manifests.MANIFEST_BYTES_MAX", 2**20)
+    (tmp_path / MANIFEST_FILE).write_text(text)
+    assert words in str(refusal(read_manifest, tmp_path))
 
 
 def test_a_checkpoint_that_names_no_run_is_the_oldest_and_an_unreadable_one_the_newest(tmp_path: Path):
     for step, run in enumerate(["", "20260101-000000-job-10", "20260101-000000-job-9", "", "by hand"], 1):
         made(tmp_path, step, run=run)
-    (folders.path_of_step(tmp_path, 1) / folders.MANIFEST_FILE).write_text("{")
-    (folders.path_of_step(tmp_path, 4) / folders.MANIFEST_FILE).write_text("{}")
+    (folders.path_of_step(tmp_path, 1) / MANIFEST_FILE).write_text("{")
+    (folders.path_of_step(tmp_path, 4) / MANIFEST_FILE).write_text("{}")
     assert steps_in(tmp_path) == [4, 5, 3, 2, 1]
     assert steps_in(tmp_path, "") == [4]
     assert folders.newest_of_run(tmp_path, "by hand") == folders.path_of_step(tmp_path, 5)
@@ -444,9 +439,9 @@ def test_a_run_without_a_folder_setting_does_not_lead_to_the_present_folder(tmp_
 
 
 def test_a_digest_has_hexadecimal_digits_only(tmp_path: Path):
-    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 4), 4))
-    (tmp_path / folders.MANIFEST_FILE).write_text(replace(whole, digest="0g").to_json())
-    assert "cannot be used" in str(refusal(folders.read_manifest, tmp_path))
+    whole = read_manifest(folders.path_of_step(made(tmp_path, 4), 4))
+    (tmp_path / MANIFEST_FILE).write_text(replace(whole, digest="0g").to_json())
+    assert "cannot be used" in str(refusal(read_manifest, tmp_path))
 
 
 def test_remains_that_cannot_be_deleted_stop_no_job(tmp_path: Path):
@@ -477,7 +472,7 @@ def test_an_unfinished_folder_that_no_pointer_names_is_not_damaged(tmp_path: Pat
 
 
 def test_a_manifest_tells_a_setting_of_its_run_or_the_default(tmp_path: Path):
-    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 4, config={"model": {"width": 64}}), 4))
+    whole = read_manifest(folders.path_of_step(made(tmp_path, 4, config={"model": {"width": 64}}), 4))
     assert (whole.setting("model", "width"), replace(whole, config={}).setting("model", "width")) == (64, 128)
 
 

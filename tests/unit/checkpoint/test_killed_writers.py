@@ -18,6 +18,7 @@ from support.lazy import Lazy, needs
 
 from elaswave.state.checkpoint import export, folders, kept_file, tensors, updates
 from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.manifests import read_manifest
 
 accelerate_checkpoints = Lazy("elaswave.integrations.accelerate.checkpoints")
 checkpoint_shards = Lazy("elaswave.integrations.trainer.checkpoint_shards")
@@ -156,7 +157,7 @@ def test_a_checkpoint_that_the_script_names_outlives_a_killed_save_under_its_nam
     kept_file.write({"step": 1}, manifest, last)
     for _ in after_each_kill(tmp_path / "saved", lambda: kept_file.write({"step": 2}, replace(manifest, step=2), last)):
         folder = folders.resolve(str(last))
-        assert kept_file.read(folder)["step"] == folders.read_manifest(folder).step
+        assert kept_file.read(folder)["step"] == read_manifest(folder).step
 
 
 FRAMEWORK_FILES = ("model", "shards/0", "trainer_state.json")

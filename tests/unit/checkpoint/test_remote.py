@@ -8,6 +8,7 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.remote import StoreError
 
 
@@ -41,7 +42,7 @@ def test_the_state_of_a_loop_is_written_and_read(parent):
     for value in (1.0, 2.0):
         kept_file.write({"step": 4, "w": torch.full((3,), value)}, part_of(0, step=4).manifest, final)
         assert torch.equal(kept_file.read(folders.resolve(str(parent)))["w"], torch.full((3,), value))
-    assert folders.read_manifest(final).step == 4
+    assert read_manifest(final).step == 4
     kept_file.save(parent / "best.pt", {"w": 1})
     with (parent / "best.pt").open("rb") as file:
         assert torch.load(file) == {"w": 1}

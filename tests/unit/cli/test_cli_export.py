@@ -10,6 +10,7 @@ from support.checkpoint_parts import write_metadata
 from elaswave.cli.main import main
 from elaswave.run.run_folder import write_config
 from elaswave.state.checkpoint import folders, tensors
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest
 
 SHAPES = {"stack.0.weight": (3, 4), "scale": ()}
 SPANS = [("stack.0.weight", 0, 12), ("scale", 12, 13)]
@@ -24,10 +25,8 @@ def run_folder(tmp_path: Path) -> Path:
         values = {"master": torch.arange(start, stop).float(), "exp_avg": torch.zeros(stop - start)}
         tensors.write_part(folder, part, list(tensors.pieces(SPANS, [(start, stop)], values)))
     write_metadata(folder, 2)
-    whole = folders.Manifest(
-        step=5, digest="ab", num_parts=2, scalars={}, shapes=SHAPES, config={}, corpus="", versions={}
-    )
-    folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
+    whole = Manifest(step=5, digest="ab", num_parts=2, scalars={}, shapes=SHAPES, config={}, corpus="", versions={})
+    folders.write_file(folder / MANIFEST_FILE, whole.to_json())
     return tmp_path
 
 
@@ -65,7 +64,7 @@ def test_a_run_knows_where_else_its_checkpoints_are(run_folder: Path, tmp_path: 
     write_config(run_folder, {"checkpoint": {"folder": str(place)}})
     target = str(tmp_path / "model.safetensors")
     assert main(["export", str(run_folder), target]) == 2, "they are of another run"
-    file = folders.path_of_step(place, 5) / folders.MANIFEST_FILE
+    file = folders.path_of_step(place, 5) / MANIFEST_FILE
     file.write_text(file.read_text().replace('"run": ""', f'"run": "{run_folder.name}"'))
     assert main(["export", str(run_folder), target]) == 0
     assert not (run_folder / "x").exists()

@@ -14,6 +14,7 @@ from elaswave.launch.command import COMMAND_VARIABLE, Command
 from elaswave.launch.worker import exit_report
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 NAME = "20260102-000000-a"
 
@@ -31,7 +32,7 @@ def written(parent: Path, step: int, run: str) -> Path:
     folder = folders.path_of_step(parent, step)
     folder.mkdir(parents=True, exist_ok=True)
     whole = replace(part_of(0, step).manifest, run=run)
-    folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
+    folders.write_file(folder / MANIFEST_FILE, whole.to_json())
     return folder
 
 

@@ -16,7 +16,7 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
-from elaswave.state.checkpoint.folders import MANIFEST_FILE
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.config import Optimizer
-from elaswave.state.checkpoint.folders import MANIFEST_FILE
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 from elaswave.state.numerics.norm import learning_rate
 
 STEPS = 8

@@ -16,6 +16,7 @@ from elaswave.engines.layers.models import hub
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import CONFIG_FILE
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 
 COMMIT = re.compile(r"[0-9a-f]{40}")
 TEXT_SOURCES = ("datasets", "stdlib", "text")
@@ -99,7 +100,7 @@ def _earlier_settings(config: Config, run_folder: Path | None) -> Iterator[Mappi
             yield json.loads((run_folder / CONFIG_FILE).read_bytes())
     for checkpoint in _resumable(config, run_folder):
         with contextlib.suppress(ConfigError):
-            yield folders.read_manifest(checkpoint).config
+            yield read_manifest(checkpoint).config
 
 
 def _resumable(config: Config, run_folder: Path | None) -> Iterator[Path]:

@@ -13,17 +13,17 @@ from elaswave.config import Model
 from elaswave.engines.layers.models import hub
 from elaswave.engines.layers.models.huggingface import import_transformers, weight_files_of
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.export import read_parameters
+from elaswave.state.checkpoint.manifests import Manifest, read_manifest
 from elaswave.state.checkpoint.tensors import read_buffers
 
 
-def export_pretrained(folder: Path, target: Path) -> folders.Manifest:
+def export_pretrained(folder: Path, target: Path) -> Manifest:
     """Write the checkpoint in `folder` to `target` as `save_pretrained` would, and return the checkpoint's manifest.
 
     Raises ConfigError if the checkpoint is of another kind of model, or if the model's folder is gone.
     """
-    manifest = folders.read_manifest(folder)
+    manifest = read_manifest(folder)
     if manifest.model:
         source = manifest.model["source"]
         model, saved = _described_model(manifest.model)

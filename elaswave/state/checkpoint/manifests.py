@@ -1,0 +1,146 @@
+"""The manifest that describes a checkpoint: its fields, how it is read, and whether it fits a run."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
+from elaswave.errors import ConfigError
+
+MANIFEST_FILE = "elaswave.json"
+FORMAT = 1
+MANIFEST_BYTES_MAX = 64 << 20
+
+RESUME_SETTING = "checkpoint.resume"
+CONFIG_RATES = "config"
+NOT_IN_FIRST_RELEASE = "device"  # a setting of `[training]` that the first release didn't have
+MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
+"""Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
+REPORTED = ("data", "training", "optimizer")
+"""Sections whose other settings may be changed; the user is told that the bits will differ."""
+WITHOUT_EFFECT = (("data", "evaluate_every_steps"),)  # settings of these sections that change no bit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """Description of a whole state: a JSON file beside the tensors. A folder with this file is complete.
+
+    Attributes:
+        digest: the digest of the whole state, 16 hexadecimal digits, as announced at the commit.
+        num_parts: number of files with tensors, one per worker at that time.
+        scalars: state of the optimizer that is not per element; for a loop, the seed that its data depend on.
+        corpus: identity of the data.
+        versions: the versions of software that changes bits, such as torch.
+        run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
+        made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
+        rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
+        model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
+        attempt: the name of the one save that all the checkpoint's files come from.
+    """
+
+    step: int
+    digest: str
+    num_parts: int
+    scalars: Mapping[str, float | int | bool | None]
+    shapes: Mapping[str, tuple[int, ...]]
+    config: Mapping[str, Any]
+    corpus: str
+    versions: Mapping[str, str]
+    run: str = ""
+    made: Mapping[str, str] = field(default_factory=dict)
+    rates: str = ""
+    model: Mapping[str, Any] = field(default_factory=dict)
+    attempt: str = ""
+
+    def setting(self, section: str, key: str) -> Any:
+        return settings_in(self.config)[section][key]
+
+    @property
+    def rates_by_config(self) -> bool:
+        """Whether `[optimizer]` of the config has set the learning rates of an optimizer that the script made.
+
+        The first release did so, and runs that resume from its checkpoints still do. Its checkpoints are recognized by
+        a `[training]` section that lacks `NOT_IN_FIRST_RELEASE`.
+        """
+        return self.rates == CONFIG_RATES or NOT_IN_FIRST_RELEASE not in self.config.get(
+            "training", {NOT_IN_FIRST_RELEASE: ""}
+        )
+
+    def to_json(self) -> str:
+        return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
+
+
+INHERITING_VALUES = {
+    ("training", "denormals", Denormals.AUTO.value)
+}  # values with which a run does as the one before it
+_MANIFEST_VALIDATOR = TypeAdapter(Manifest)
+
+
+def read_manifest(folder: Path) -> Manifest:
+    """Return the manifest of a complete checkpoint.
+
+    Raises ConfigError if it is missing, not readable, or of another format.
+    """
+    path = folder / MANIFEST_FILE
+    try:
+        if path.stat().st_size > MANIFEST_BYTES_MAX:
+            raise ValueError(f"larger than {MANIFEST_BYTES_MAX >> 20} MiB")
+        values = json.loads(path.read_text())
+        if not isinstance(values, dict):
+            raise ValueError("it is not a JSON object")
+        if (number := values.pop("format", None)) != FORMAT:
+            newer = isinstance(number, int) and number > FORMAT
+            raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
+        manifest = _MANIFEST_VALIDATOR.validate_python(values)
+        int(manifest.digest, 16)  # raises ValueError unless it is hexadecimal
+    except FileNotFoundError:
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"holds no complete checkpoint: there is no {MANIFEST_FILE}"
+        ) from None
+    except (OSError, ValueError, RecursionError) as error:
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"{MANIFEST_FILE} cannot be used ({error}); choose another checkpoint"
+        ) from error
+    return manifest
+
+
+def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[str, ...]:
+    """Check that a checkpoint fits a run; returns changed settings that decide the bits, one text each."""
+    present: Mapping[str, Any] = config.model_dump(mode="json")
+    stored = settings_in(manifest.config)
+    for section, key in MUST_MATCH:
+        for name in [key] if key else sorted(present[section]):
+            before = stored[section][name]
+            after = present[section][name]
+            if before != after:
+                raise ConfigError(
+                    RESUME_SETTING,
+                    str(folder),
+                    f"was written with {section}.{name} = {before!r}, this run has {after!r}",
+                )
+    unknown = [
+        (f"{section}.{name}", value)
+        for section in ("model", *REPORTED)
+        for name, value in stored[section].items()
+        if name not in present[section] and value  # written by a newer release; a value that is off changes nothing
+    ]
+    for name, value in unknown:
+        if name.startswith("model."):
+            why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
+            raise ConfigError(RESUME_SETTING, str(folder), why)
+    if manifest.step > config.training.steps and config.model.name != LOOP_MODEL_NAME:  # a script may have more loops
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
+        )
+    changed = [
+        f"{section}.{name} = {after!r}, was {stored[section][name]!r}"
+        for section in REPORTED
+        for name, after in present[section].items()
+        if stored[section][name] != after and (section, name, after) not in INHERITING_VALUES
+        if (section, name) not in WITHOUT_EFFECT
+    ]
+    return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
