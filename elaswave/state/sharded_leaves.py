@@ -9,7 +9,7 @@ import torch
 from elaswave.state.state_copies import copy_state
 from elaswave.state.states import map_items
 
-ROWS = "elaswave.rows"  # begins the tuple that marks the place of a tensor of which each worker has some rows
+MARK_TAG = "elaswave.rows"  # begins the tuple that stands for a sharded tensor; checkpoints store this text
 WHOLE = -1
 
 
@@ -46,12 +46,12 @@ class ShardedLeaf(NamedTuple):
     def mark(self, number: int) -> tuple[Any, ...]:
         """Return the mark: the tuple that takes the place of the tensor with this number in a state."""
         more = (self.partners, self.divided_dim) if self.partners > 1 else ()
-        return ROWS, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
+        return MARK_TAG, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
 
 
 def is_mark(value: Any) -> bool:
     """Return whether a value is the placeholder of a sharded tensor in a state; see `ShardedLeaf.mark`."""
-    return type(value) is tuple and value[:1] == (ROWS,)
+    return type(value) is tuple and value[:1] == (MARK_TAG,)
 
 
 def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:

@@ -65,9 +65,11 @@ def read_flat_shard(
         table: the places of the checkpoint's pieces, if they have been read already.
         stored_sizes: the checkpoint's `unit_sizes`, if they differ from the layout's.
     """
-    rows = torch.empty(layout.size(index), dtype=torch.uint8)
-    read_into(folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: rows})], table)
-    return rows
+    flat_shard = torch.empty(layout.size(index), dtype=torch.uint8)
+    read_into(
+        folder, [*pieces(_spans(stored_sizes or layout.unit_sizes), layout.ranges(index), {MASTER: flat_shard})], table
+    )
+    return flat_shard
 
 
 def checkpoint_part(

@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.allocation import scratch
 from elaswave.base.device_copies import copy_in_pieces
-from elaswave.engines.sharded.fsdp.dtensors import local_of, own_rows, rows_in, rows_of
+from elaswave.engines.sharded.fsdp.dtensors import local_of, local_shard_of, rows_in, rows_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.memory import shards_of_buffers
 from elaswave.state.mapped_tensors import bytes_of
@@ -32,18 +32,18 @@ def buffer_bytes(leaves: tuple[ShardedLeaf, ...], num_shards: int, partners: int
 
 
 class ShardBytes(Sequence[torch.Tensor]):
-    """Byte views of some local shards, the `rows`. A view is made when it is first needed; a digest needs none."""
+    """Byte views of some local shards. A view is made when it is first needed; a digest needs none."""
 
-    def __init__(self, rows: list[torch.Tensor]) -> None:
-        self.rows = [*map(torch.Tensor.contiguous, rows)]
+    def __init__(self, local_shards: list[torch.Tensor]) -> None:
+        self.local_shards = [*map(torch.Tensor.contiguous, local_shards)]
         self._views = dict[int, torch.Tensor]()
 
     def __len__(self) -> int:
-        return len(self.rows)
+        return len(self.local_shards)
 
     def __getitem__(self, number: Any) -> Any:
         if number not in self._views:
-            self._views[number] = bytes_of(self.rows[number])
+            self._views[number] = bytes_of(self.local_shards[number])
         return self._views[number]
 
 
@@ -67,7 +67,7 @@ def packed(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the local shards as one flat shard on the device of the tensors, of which there is at least one."""
-    return packed(tensors) if tensors[0].is_cpu else torch.cat([bytes_of(own_rows(tensor)) for tensor in tensors])
+    return packed(tensors) if tensors[0].is_cpu else torch.cat([bytes_of(local_shard_of(tensor)) for tensor in tensors])
 
 
 def _local_shapes(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
@@ -109,8 +109,8 @@ class LocalShards:
 
     def copy_on(self, device: torch.device, number: int) -> torch.Tensor:
         """Return a copy of a tensor's local shard on a device; the flat shard may be a snapshot's pinned memory."""
-        rows = self[number]
-        return copy_in_pieces(torch.empty_like(rows, device=device), rows)
+        local_shard = self[number]
+        return copy_in_pieces(torch.empty_like(local_shard, device=device), local_shard)
 
     def _typed(self, number: int, piece: torch.Tensor) -> torch.Tensor:
         """View a `piece` of bytes with the dtype and local shape of tensor `number`."""

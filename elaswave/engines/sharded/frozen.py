@@ -19,7 +19,7 @@ from torch import nn
 
 from elaswave.base.device_copies import Read, fetch_all
 from elaswave.core.collective_backend import gather_json, gather_rows, signed
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of, local_of, own_rows, rows_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, leaf_of, local_of, local_shard_of, rows_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.kept import ShardedKept
@@ -194,8 +194,10 @@ class FrozenWeights:
         """Read the frozen parameters from their files, and return the state with its placeholders replaced by them."""
         parameters = [part.sharded_param for part in self._parts()]
         for number, shard in shards.items():
-            shard.read_into(own_rows(parameters[number]))
-        return replace_frozen_marks(state, lambda number: with_rows(own_rows(parameters[number]), parameters[number]))
+            shard.read_into(local_shard_of(parameters[number]))
+        return replace_frozen_marks(
+            state, lambda number: dtensor_like(local_shard_of(parameters[number]), parameters[number])
+        )
 
     def verify(self, group: Group, grid: Grid, whole_digests: Mapping[int, int | None]) -> dict[int, FrozenShard]:
         """Read this worker's frozen shards for a new grid from their files, check them, and return them by number.

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
 from elaswave.engines.sharded.fsdp.unit_collectives import without_gathers
 from elaswave.engines.sharded.master_weights import fill_from_owners
 from elaswave.errors import NotElastic
@@ -109,7 +109,7 @@ def _gather(engine: "ShardedEngine", parts: Sequence[Any]) -> list[nn.Parameter]
     for part in parts:
         sharded = part.sharded_param
         values = torch.zeros(sharded.shape, dtype=part._unsharded_param.dtype, device=part.device)
-        part_of(values, sharded).copy_(own_rows(sharded))
+        part_of(values, sharded).copy_(local_shard_of(sharded))
         wholes.append(nn.Parameter(values, sharded.requires_grad))
         if sharded.requires_grad:
             wholes[-1].register_hook(_refuse_gradient)
@@ -135,9 +135,9 @@ def _adopt_from_main(engine: "ShardedEngine", parts: Sequence[Any], wholes: Sequ
         group = engine.loop.workers.group
         for part, whole in zip(parts, wholes, strict=True):
             main_values = states.broadcast(group, None if group.rank else whole.data, 0, part.device)
-            shard = own_rows(part.sharded_param)
-            rows = part_of(main_values, part.sharded_param).to(shard.device)
-            shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
+            shard = local_shard_of(part.sharded_param)
+            main_shard = part_of(main_values, part.sharded_param).to(shard.device)
+            shard.copy_(torch.where(shard.to(main_shard.dtype) == main_shard, shard, main_shard))
 
     engine.collectives.check_all_do(f"leaves {NAME}")
     engine.collectives.communicate(broadcast)

@@ -10,7 +10,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.log import Notices, log
 from elaswave.core.member import Member
-from elaswave.engines.sharded.fsdp.dtensors import own_rows, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import all_dtensors, is_watched, memory_of, point_to, watch_use
 from elaswave.engines.sharded.fsdp.units import name_of_module
 from elaswave.errors import LaunchError, NotElastic, with_remedy
@@ -58,8 +58,8 @@ class BatchGradients:
             remedy = "compute that in forward, where the parameter is whole, or use the optimizer's weight_decay"
             raise NotElastic("a sharded parameter", f"of shape {tuple(parameter.shape)}", reason, remedy)
         if self._expected.pop(parameter):
-            shard = own_rows(cast(torch.Tensor, parameter.grad))  # the placeholder needs only its shape
-            parameter.grad = with_rows(shard.new_empty(()).expand_as(shard), parameter)
+            shard = local_shard_of(cast(torch.Tensor, parameter.grad))  # the placeholder needs only its shape
+            parameter.grad = dtensor_like(shard.new_empty(()).expand_as(shard), parameter)
             self._watched[parameter] = parameter.grad
             watch_use(parameter.grad, partial(_refuse_gradient, parameter))
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 
 from elaswave.base.device_copies import Read, fetch_all
-from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
+from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, local_shard_of, rows_in, sharding_of
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
@@ -80,7 +80,7 @@ class ShardedKept(Kept):
         with self.by_row.shown_to(kept_object):
             return super()._load_object(
                 kept_object,
-                state_copies.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor),
+                state_copies.copy_state(state, lambda tensor: local_shard_of(tensor) if is_sharded(tensor) else tensor),
             )
 
     def names_by_id(self) -> dict[int, str]:

@@ -10,7 +10,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device_copies import copy_in_pieces
 from elaswave.engines.sharded.flat_shards import LocalShards
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, leaf_of, local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
@@ -50,7 +50,7 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], shards: LocalShards)
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _weights_with_placeholders(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
-            weights[number] = with_rows(copy_in_pieces(own_rows(weight), shards[number]), weight)
+            weights[number] = dtensor_like(copy_in_pieces(local_shard_of(weight), shards[number]), weight)
     return replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )

@@ -18,7 +18,7 @@ from torch.distributed.tensor import DTensor
 
 from elaswave.base.allocation import scratch
 from elaswave.base.device import CPU
-from elaswave.engines.sharded.fsdp.dtensors import on_mesh, own_rows, rows_of
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, on_mesh, rows_of
 from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory, point_to
 from elaswave.engines.sharded.fsdp.in_place import free_parameter
 from elaswave.engines.sharded.fsdp.meshes import mesh_info_of
@@ -64,11 +64,11 @@ class Master:
         self.sharded_param: Any = nn.Parameter(self._new_shard(), whole.requires_grad)
         self._version = self.sharded_param._version
         if not self.is_view:
-            own_rows(self.sharded_param).copy_(self._shard_in(given))
+            local_shard_of(self.sharded_param).copy_(self._shard_in(given))
         _by_weight[id(whole)] = self
 
     def _shard_in(self, whole: torch.Tensor) -> torch.Tensor:
-        """Return a view of this worker's rows of an unsharded tensor."""
+        """Return a view of this worker's shard of an unsharded tensor."""
         rows = rows_of(len(whole), self.mesh_info.shard_mesh_size, self.mesh_info.shard_mesh_rank)
         return whole.data[rows.start : rows.stop]
 
@@ -83,7 +83,7 @@ class Master:
     @property
     def is_view(self) -> bool:
         """Whether the master's shard shares its memory with the unsharded weight."""
-        return place_in_memory(own_rows(self.sharded_param)) == place_in_memory(self._shard_in(self.whole))
+        return place_in_memory(local_shard_of(self.sharded_param)) == place_in_memory(self._shard_in(self.whole))
 
     def reshard_for(self, mesh_info: Any) -> None:
         """Reshard the master in place for other members, from the values of the unsharded weight."""
@@ -96,7 +96,7 @@ class Master:
         self.is_stale = True
         self._version = self.sharded_param._version
         if not self.is_view:
-            self._shard_in(self.whole).copy_(own_rows(self.sharded_param))
+            self._shard_in(self.whole).copy_(local_shard_of(self.sharded_param))
 
     def adopt_changes(self) -> None:
         """Copy the elements that the script has changed in the unsharded weight into the master.
@@ -107,14 +107,14 @@ class Master:
         if self.sharded_param._version != self._version:  # through the groups of an optimizer
             self.publish()
         elif not self.is_view:
-            shard = own_rows(self.sharded_param)
-            rows = self._shard_in(self.whole).to(shard.device)
-            shard.copy_(torch.where(shard.to(rows.dtype) == rows, shard, rows))
+            shard = local_shard_of(self.sharded_param)
+            of_unsharded = self._shard_in(self.whole).to(shard.device)
+            shard.copy_(torch.where(shard.to(of_unsharded.dtype) == of_unsharded, shard, of_unsharded))
 
     def assign(self, value: torch.Tensor) -> None:
         """Set both the unsharded weight and the master from an unsharded tensor."""
         self.whole.data.copy_(value.detach())
-        own_rows(self.sharded_param).copy_(self._shard_in(value))
+        local_shard_of(self.sharded_param).copy_(self._shard_in(value))
 
     def follow_freezing(self) -> None:
         """Give the unsharded weight and the master the same `requires_grad`, following the one that has changed.

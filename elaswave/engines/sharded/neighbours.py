@@ -62,7 +62,7 @@ class Neighbours:
         if snapshot.routes:
             own_shard = packed_on_device(own_gradients)
             sends = [(holder, own_shard) for owner, holder in snapshot.routes if owner == rank]
-            engine.collectives.shift(device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
+            engine.collectives.shift(device, sends, [(owner, of_owner.shard) for owner, of_owner in gradients.items()])
         numbers: Numbers = {memory_of(tensor): number for number, tensor in enumerate(engine.shards.tensors())}
         twins = Twins(optimizer, parameters, numbers, copies, gradients)
         end_check = self.verify(optimizer, {rank: dict(enumerate(parameters)), **twins.parameters})

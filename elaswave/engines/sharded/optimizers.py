@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
 from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
 from elaswave.engines.sharded.fsdp.plain_optimizers import plain_parameters, plain_states, sharded_state
 from elaswave.script.kept import is_sharded
@@ -62,14 +62,14 @@ def _sharded_like(parameter: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor
     whole = _plain_if_replicated(tensor)
     if type(whole) is not torch.Tensor:
         return whole
-    rows = part_of(whole, parameter).to(parameter.device, copy=True, memory_format=torch.contiguous_format)
-    return with_rows(rows, parameter)
+    shard = part_of(whole, parameter).to(parameter.device, copy=True, memory_format=torch.contiguous_format)
+    return dtensor_like(shard, parameter)
 
 
 def _plain_if_replicated(tensor: Any) -> torch.Tensor:
     """Return the local tensor of a fully replicated DTensor, such as `parameter.new_zeros(size)`; others unchanged."""
     is_replicated = is_sharded(tensor) and all(placement.is_replicate() for placement in tensor.placements)
-    return own_rows(tensor) if is_replicated else tensor
+    return local_shard_of(tensor) if is_replicated else tensor
 
 
 class StepCallbacks(NamedTuple):

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.engines.sharded.fsdp.dtensors import own_rows
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import place_in_memory
 from elaswave.errors import NotElastic, with_remedy
 from elaswave.launch.worker.exit_report import this_worker
@@ -102,7 +102,7 @@ class ScriptTensors:
         A variable of the script counts unless it is assigned anew.
         """
         engine = self._engine
-        kept = {place_in_memory(own_rows(tensor)) for tensor in engine.shards.tensors()}
+        kept = {place_in_memory(local_shard_of(tensor)) for tensor in engine.shards.tensors()}
         for holder in engine.loop.script.reachable_objects():
             if holder.path.endswith("._buffers"):  # part of a module's state
                 continue

@@ -83,7 +83,7 @@ class ShardVersion:
         digests = Digests(read)
         if len(pieces) == len(ranges):
             digests.add_pieces(
-                _digested_pieces(word, ranges), pieces.rows if isinstance(pieces, ShardBytes) else pieces
+                _digested_pieces(word, ranges), pieces.local_shards if isinstance(pieces, ShardBytes) else pieces
             )
         elif ranges:
             digests.add("", ranges, {"": pieces[0].view(word)})

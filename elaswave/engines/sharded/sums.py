@@ -26,7 +26,7 @@ from elaswave.base.device_copies import PendingRead, Read, untracked
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
 from elaswave.engines.sharded.block_buffers import BlockBuffers
-from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, gradient_of, own_rows, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import contiguous_strides, dtensor_like, gradient_of, local_shard_of
 from elaswave.engines.sharded.fsdp.unit_collectives import ReduceScatter, dtype_if_reduced
 from elaswave.engines.sharded.fsdp.units import Unit, trained_parts
 from elaswave.engines.sharded.grid import Grid
@@ -251,7 +251,7 @@ class ShardedSums(Scaled):
         self.drop_totals()
         self.batch_gradients.forget()
         for parameter in self.parameters:
-            parameter.grad = with_rows(torch.zeros_like(own_rows(parameter)), parameter)
+            parameter.grad = dtensor_like(torch.zeros_like(local_shard_of(parameter)), parameter)
 
     # -- the gradients of a unit -------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from torch.nn.utils import clip_grad
 
 from elaswave.base.device_copies import copy_to_device
 from elaswave.base.patches import Patch
-from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
 from elaswave.links.process_group import ElasticProcessGroup
 
 SHARDED_OPERATIONS = Patch(
@@ -112,7 +112,7 @@ def _draw_truncated(tensor: Any, *arguments: Any, **options: Any) -> torch.Tenso
 def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> DTensor:
     """Run a random `operation` on an unsharded tensor, and fill the sharded `tensor` with this worker's part."""
     whole = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *arguments, **options)
-    own_rows(tensor).copy_(part_of(whole, tensor))
+    local_shard_of(tensor).copy_(part_of(whole, tensor))
     return tensor
 
 
@@ -158,7 +158,7 @@ def detaching_locally() -> Iterator[None]:
 
     On a new mesh, torch would first work out anew how to detach a tensor of each shape.
     """
-    _handle(aten.detach.default, lambda tensor: with_rows(own_rows(tensor), tensor))
+    _handle(aten.detach.default, lambda tensor: dtensor_like(local_shard_of(tensor), tensor))
     try:
         yield
     finally:

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from elaswave.engines.sharded.flat_shards import LocalShards
-from elaswave.engines.sharded.fsdp.dtensors import own_rows
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.script.kept import is_sharded
 from elaswave.state import state_copies
@@ -70,18 +70,18 @@ class Twins:
             if -1 in its_numbers.values():
                 continue  # the script has replaced a tensor
             for owner, copy in copies.items():
-                rows = {name: copy.copy_on(parameter.device, number) for name, number in its_numbers.items()}
-                twin = nn.Parameter(rows.pop(WEIGHTS), requires_grad=parameter.requires_grad)
+                shards = {name: copy.copy_on(parameter.device, number) for name, number in its_numbers.items()}
+                twin = nn.Parameter(shards.pop(WEIGHTS), requires_grad=parameter.requires_grad)
                 twin.grad = gradients[owner][index]
                 group_of[id(parameter)]["params"].append(twin)
                 self.parameters[owner][index] = twin
-                twins.append((twin, rows))
-                shared_states.append({name: None if name in rows else value for name, value in state.items()})
-        for (twin, rows), state in zip(
+                twins.append((twin, shards))
+                shared_states.append({name: None if name in shards else value for name, value in state.items()})
+        for (twin, shards), state in zip(
             twins, state_copies.replace_tensors(shared_states, state_copies.clones_of), strict=True
         ):
             if state:
-                optimizer.state[twin] = state | rows
+                optimizer.state[twin] = state | shards
 
     def remove(self) -> None:
         """Take the copies of the neighbours' shards out of the optimizer again."""
@@ -128,7 +128,7 @@ def add_digest(
         named |= {f"state.{name}": value for name, value in optimizer.state.get(parameter, {}).items()}
         for name, value in named.items():
             if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
-                tensors[f"{index}.{name}"] = flat(own_rows(value) if is_sharded(value) else value)
+                tensors[f"{index}.{name}"] = flat(local_shard_of(value) if is_sharded(value) else value)
     digests.add(key, None, tensors)
 
 

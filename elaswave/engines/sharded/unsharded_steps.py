@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from elaswave.config import Numerics
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, part_of, rows_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, leaf_of, local_shard_of, part_of, rows_of
 from elaswave.engines.sharded.fsdp.held_tensors import unwatch, watch_use
 from elaswave.engines.sharded.fsdp.plain_optimizers import make_innermost
 from elaswave.engines.sharded.grid import Grid
@@ -244,7 +244,7 @@ class WholeStep:
             elif is_sharded(before.get(name)) and before[name].dtype == dtype:
                 state[name] = before[name]
             else:
-                state[name] = with_rows(torch.zeros_like(own_rows(parameter), dtype=dtype), parameter)
+                state[name] = dtensor_like(torch.zeros_like(local_shard_of(parameter), dtype=dtype), parameter)
         if state:
             self._optimizer.state[parameter] = state
         return [(name, value) for name, value in state.items() if is_sharded(value)]
@@ -265,7 +265,7 @@ class WholeStep:
                 else:
                     state = self._quantizer.first_state(whole, number, index)
                 for name, sharded in self._adopt_outline(parameter, self._outline(state, parameter)):
-                    own_rows(sharded).copy_(part_of(state[name], sharded))
+                    local_shard_of(sharded).copy_(part_of(state[name], sharded))
 
 
 class Transfer:
@@ -281,30 +281,30 @@ class Transfer:
     def gather(self, sharded: torch.Tensor, ranks: Sequence[int]) -> torch.Tensor:
         """Plan to gather a tensor on these ranks, and return the tensor that `run` fills; empty on other ranks."""
         leaf = leaf_of(sharded, self._grid.degrees)
-        rows = own_rows(sharded)
+        own_shard = local_shard_of(sharded)
         own_sources = sources(leaf, self._grid, self._rank)
         for rank in ranks:
             if rank != self._rank and rank in own_sources:
-                self._sends.append((rank, rows.contiguous()))
+                self._sends.append((rank, own_shard.contiguous()))
         if self._rank not in ranks:
-            return rows.new_empty(0)
-        whole = rows.new_empty(leaf.shape)
+            return own_shard.new_empty(0)
+        whole = own_shard.new_empty(leaf.shape)
         for rank in own_sources:
-            self._receive(shard_in(whole, leaf, self._grid, rank), rank, rows)
+            self._receive(shard_in(whole, leaf, self._grid, rank), rank, own_shard)
         return whole
 
     def scatter(self, whole: torch.Tensor | None, sharded: torch.Tensor, source: int) -> None:
         """Plan to fill the shards of all workers from the unsharded tensor that rank `source` has."""
-        rows = own_rows(sharded)
+        own_shard = local_shard_of(sharded)
         if source != self._rank:
-            self._receive(rows, source, rows)
+            self._receive(own_shard, source, own_shard)
             return
         assert whole is not None
         leaf = leaf_of(sharded, self._grid.degrees)
         for rank in range(self._grid.size):
             shard = shard_in(whole.detach(), leaf, self._grid, rank)
             if rank == self._rank:
-                self._copies.append((rows, shard))
+                self._copies.append((own_shard, shard))
             else:
                 self._sends.append((rank, shard.contiguous()))
 
@@ -339,8 +339,8 @@ def _sharded_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
 
 def _zero_padded_to_full(sharded: Any) -> torch.Tensor:
     """Return an unsharded tensor that has this worker's shard in its place, and zeros elsewhere."""
-    whole = own_rows(sharded).new_zeros(sharded.shape)
-    part_of(whole, sharded).copy_(own_rows(sharded))
+    whole = local_shard_of(sharded).new_zeros(sharded.shape)
+    part_of(whole, sharded).copy_(local_shard_of(sharded))
     return whole
 
 

@@ -112,7 +112,7 @@ class UnshardedTensors:
             shards_by_group = [self._local_values(group) for group in groups]
             all_shards = [*chain(*shards_by_group)]
             (on_host,) = engine.member.mesh.read([by_row(all_shards) if all_shards else torch.empty(0)])
-            sizes = [sum([rows.shape[0] for rows in tensors]) for tensors in shards_by_group]
+            sizes = [sum([shard.shape[0] for shard in tensors]) for tensors in shards_by_group]
             return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 
         def merge(parts: list[list[list[float]]]) -> list[list[float]]:

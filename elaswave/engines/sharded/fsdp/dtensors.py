@@ -28,13 +28,13 @@ def rows_in(leaf: ShardedLeaf, grid: Grid, rank: int) -> range:
     return rows_of(leaf.partner_shape[0], grid.num_parts // leaf.partners, grid.part_of(rank) // leaf.partners)
 
 
-def own_rows(tensor: torch.Tensor) -> torch.Tensor:
+def local_shard_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return this worker's local shard of a sharded tensor, detached but in the same memory."""
     return cast(DTensor, tensor)._local_tensor.detach()
 
 
 local_of: Callable[[Any], torch.Tensor] = attrgetter("_local_tensor")
-"""Returns the very tensor that a sharded tensor holds: quicker than `own_rows`, but its shape must not be changed."""
+"""Returns the very tensor that a DTensor holds: quicker than `local_shard_of`, but its shape must not be changed."""
 
 Sharding = tuple[tuple[Placement, ...], torch.Size, torch.dtype, tuple[str, ...] | None]
 sharding_of: Callable[[Any], Sharding] = attrgetter("_spec.placements", "shape", "dtype", "_spec.mesh._mesh_dim_names")
@@ -91,7 +91,7 @@ def contiguous_strides(size: torch.Size) -> tuple[int, ...]:
     return torch.empty(size, device="meta").stride()
 
 
-def with_rows(shard: torch.Tensor, like: Any) -> DTensor:
+def dtensor_like(shard: torch.Tensor, like: Any) -> DTensor:
     """Wrap a local shard as a DTensor that is sharded like `like`."""
     # `__init__` only tells the compiler to stay out, and takes ten times as long.
     return DTensor.__new__(DTensor, shard, like._spec, requires_grad=False)
@@ -101,4 +101,4 @@ def gradient_of(part: Any, shard: torch.Tensor) -> DTensor:
     """Wrap a local shard, of any dtype and on any device, as the gradient of one of torch's `FSDPParam`s."""
     parameter = part.sharded_param
     is_alike = (shard.dtype, shard.device) == (parameter.dtype, parameter.device)
-    return with_rows(shard if is_alike else shard.to(parameter.device, parameter.dtype), parameter)
+    return dtensor_like(shard if is_alike else shard.to(parameter.device, parameter.dtype), parameter)

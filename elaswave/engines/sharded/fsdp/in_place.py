@@ -17,11 +17,11 @@ from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 
 from elaswave.engines.sharded.fsdp.dtensors import (
     contiguous_strides,
+    dtensor_like,
     is_of_experts,
     leaf_of,
-    own_rows,
+    local_shard_of,
     rows_of,
-    with_rows,
 )
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard
 from elaswave.engines.sharded.fsdp.unit_collectives import accumulates_apart
@@ -112,7 +112,7 @@ def free_parameter(part: Any, device: torch.device) -> None:
     # `_parked` until the parameter returns to its device.
     if parameter.device != device:
         if (other := _parked.pop(part, None)) is None:
-            other = _parked[part] = with_rows(own_rows(parameter).new_empty((), device=device), parameter)
+            other = _parked[part] = dtensor_like(local_shard_of(parameter).new_empty((), device=device), parameter)
         torch._C._swap_tensor_impl(parameter, other.requires_grad_(parameter.requires_grad))
     if isinstance(part, FSDPParam):
         part._sharded_param_data = part._sharded_param_data.new_empty(0, device=device)

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.engines.sharded.fsdp.dtensors import local_of, with_rows
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_of
 from elaswave.engines.sharded.fsdp.held_tensors import SHARDED_TYPES
 
 
@@ -46,7 +46,7 @@ def sharded_state(plain: dict[str, Any] | None, before: dict[str, Any] | None, p
         if is_in_place and old._spec is parameter._spec and old.dtype is shard.dtype:
             state[name] = old
         elif isinstance(shard, torch.Tensor) and shard.shape == parameter._local_tensor.shape:
-            state[name] = with_rows(shard, parameter)
+            state[name] = dtensor_like(shard, parameter)
     return state
 
 
