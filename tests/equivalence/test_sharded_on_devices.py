@@ -117,8 +117,8 @@ def test_collectives_of_a_model_parallel_group_stay_on_the_device_and_have_the_b
     assert costs["by the links"]["bytes to the host"] > 0
     assert costs["by NCCL"]["bytes to the host"] == costs["by NCCL"]["hidden waits"] == 0
     assert costs["by NCCL"]["beside"] == costs["by NCCL"]["operations"] > 0, "DTensor's collectives are asynchronous"
-    carriers = [commit.collectives for commit in job.history().commits if commit.step in (1, costs["last step"])]
-    assert Counter(map(bool, carriers)) == {False: 3, True: 3}, "a step counts for NCCL if that has carried all of it"
+    backends = [commit.collectives for commit in job.history().commits if commit.step in (1, costs["last step"])]
+    assert Counter(map(bool, backends)) == {False: 3, True: 3}, "a step counts for NCCL if that has carried all of it"
 
 
 @pytest.mark.slow

@@ -77,15 +77,15 @@ class UpdateExchange:
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine
-        self._carrier = engine.member.collective_backend
+        self._backend = engine.member.collective_backend
         self._world = engine.member.world()
 
     def shift(self, sends: Messages, receives: Messages) -> None:
         """Start these sends and receives of updates between members, over the collective backend in use."""
         world = self._world
         groups = carried_groups(self._engine)
-        self._carrier.order(world, groups, self._engine.stage.device, lambda via: via(world).shift(sends, receives))
+        self._backend.order(world, groups, self._engine.stage.device, lambda via: via(world).shift(sends, receives))
 
     def confirm(self) -> None:
         """Wait for the queued transfers, and raise PeerLost if one may have failed."""
-        self._carrier.confirm(self._world)
+        self._backend.confirm(self._world)

@@ -179,7 +179,7 @@ class ShardSaver(checkpoints.StateSaver):
         else:
             self._of_script.write_in_background(step, write_part, on_complete)
 
-    def settle_script_checkpoints(self) -> None:
+    def wait_for_script_checkpoints(self) -> None:
         """Wait until each checkpoint of the script's framework is complete or has failed; all members call this."""
         self._of_script.settle(self._group, self.timeout_s)
 

@@ -70,18 +70,18 @@ def save_shards(
                 write_part = _copy_part(engine, folder, step, model, optimizers, others)
             saver.start_script_checkpoint(step, write_part, finish)
         if not in_background:
-            settle_saves(engine)
+            finish_saves(engine)
 
     saver.wait()
     engine.unsharded_tensors.write_checkpoint(save)
 
 
-def settle_saves(engine: "ShardedEngine") -> None:
+def finish_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
     saver = cast(ShardSaver, engine.loop.saver)
     saver.wait()
     engine.collectives.check_all_do("waits for the shards of a checkpoint")
-    engine.collectives.communicate(saver.settle_script_checkpoints)
+    engine.collectives.communicate(saver.wait_for_script_checkpoints)
 
 
 def _copy_part(

@@ -23,7 +23,7 @@ from elaswave.run.monitor.script_run import ScriptRun
 from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.summary import (
     RunReport,
-    carriers_text,
+    backends_text,
     devices_text,
     energy_text,
     rechecks_text,
@@ -366,8 +366,8 @@ def _totals(report: RunReport) -> list[list[str]]:
         rows.append(["Devices", devices_text(report.devices)])
     if snapshots := snapshots_text(report.history):
         rows.append(["Snapshots", snapshots])
-    if carriers := carriers_text(report.history):
-        rows.append(["Collective backend", carriers])
+    if backends := backends_text(report.history):
+        rows.append(["Collective backend", backends])
     if report.energy is not None:
         rows.append([report.energy.label.capitalize(), energy_text(report.energy)])
     return [

@@ -134,7 +134,7 @@ def snapshots_text(history: History) -> str:
     )
 
 
-def carriers_text(history: History) -> str:
+def backends_text(history: History) -> str:
     """Name the collective backends of the gradient sums, as in `nccl in 95 of 120 steps, else built-in`.
 
     Returns an empty text if only the built-in transport was used.

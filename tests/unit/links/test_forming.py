@@ -34,7 +34,7 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
             SimpleNamespace(members=tuple(name), size=len(name), rank=name.index(member))
             for name in ("abcd", *named[member])
         )
-        return carriers[member].prepare(everyone, groups, CPU)
+        return backends[member].prepare(everyone, groups, CPU)
 
     begin.READY = collective_backend.TorchGroup.READY
     for name, value in {
@@ -45,7 +45,7 @@ def test_the_groups_of_a_grid_form_axis_by_axis_in_whatever_order_members_name_t
     }.items():
         monkeypatch.setattr(collective_backend, name, value)
     mesh = SimpleNamespace(edit_count=0, address={})
-    carriers = {member: collective_backend.CollectiveBackend(Collectives.NCCL, mesh, Recorder()) for member in named}
+    backends = {member: collective_backend.CollectiveBackend(Collectives.NCCL, mesh, Recorder()) for member in named}
     with ThreadPoolExecutor(4) as pool:
         for expected in (["ab", "ab", "cd", "cd"], ["ac", "ac", "bd", "bd"], ["abcd"] * 4):
             assert [*pool.map(prepare, named)] == [False] * 4

@@ -9,7 +9,7 @@ from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.summary import as_json, build_report, carriers_text, devices_text
+from elaswave.run.monitor.summary import as_json, backends_text, build_report, devices_text
 from elaswave.run.monitor.top_screen import screen
 
 
@@ -30,7 +30,7 @@ def test_the_report_names_them():
     assert devices_text(report.devices) == expected
     assert [(one["rank"], one["name"]) for one in as_json(report)["devices"]] == [(0, "cuda:0"), (1, "cuda:1")]
     assert "2 ranks on cuda" in page(report)
-    assert carriers_text(report.history) == "nccl in 2 of 3 steps, else built-in"
+    assert backends_text(report.history) == "nccl in 2 of 3 steps, else built-in"
     assert build_report(build_history(MadeUpRun().events, CONFIG)).devices == ()
 
 
