@@ -82,13 +82,13 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
 
 def _name_skipped(config: "Config") -> None:
     """Print once which files of a text folder are skipped, unless the launcher has done so."""
-    from elaswave.engines.layers.data import tokens
+    from elaswave.engines.layers.data import text_files
     from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
     path = Path(config.data.path)
     if config.data.source != "text" or not path.is_dir() or os.environ.get("RANK") != "0":
         return
-    texts = tokens.find_texts(path)
+    texts = text_files.find_texts(path)
     if texts.skipped and os.environ.get(FOLLOWED_VARIABLE) != "1":
         log.warning(f"data.path = {config.data.path!r}: {texts.summary(path)}")
 

@@ -8,6 +8,7 @@ from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import find_run
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, read_manifest
 
 
 def run(argv: Sequence[str]) -> int:
@@ -28,7 +29,7 @@ def run(argv: Sequence[str]) -> int:
     try:
         return _export(arguments)
     except ConfigError as error:
-        if error.key not in (folders.RESUME_SETTING, "run"):
+        if error.key not in (RESUME_SETTING, "run"):
             raise
         place = "" if str(error.value) == arguments.checkpoint else f"{error.value}: "
         raise ConfigError("CHECKPOINT", arguments.checkpoint, f"{place}{error.explanation}") from error
@@ -59,7 +60,7 @@ def _export(arguments: argparse.Namespace) -> int:
         print(f"{len(manifest.shapes)} parameters of step {manifest.step} with their state: {target}")
         return 0
     if is_loop:
-        manifest = folders.read_manifest(folder)
+        manifest = read_manifest(folder)
         tensors = kept_file.weights_in(folder)
         export.write_safetensors(target, tensors, manifest)
         number = len(tensors)

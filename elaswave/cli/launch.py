@@ -27,6 +27,7 @@ from elaswave.launch.command import Command, program_words, short_path
 from elaswave.run import run_folder
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
 
 WORKER_MODULE = "elaswave.train"
 REMEDY_BY_SUFFIX = {
@@ -162,8 +163,8 @@ def _resume_override(config: Config) -> tuple[str, ...]:
     if not folders.is_remote(wanted) and (wanted / "latest_universal").exists():
         return (f"--checkpoint.resume={os.path.abspath(config.checkpoint.resume)}",)  # DeepSpeed's; workers check it
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
-    manifest = folders.read_manifest(folder)
-    folders.check_manifest(manifest, config, folder)  # workers warn of what may differ
+    manifest = read_manifest(folder)
+    check_manifest(manifest, config, folder)  # workers warn of what may differ
     say(f"resuming after step {manifest.step} of {config.training.steps}, from {short_path(folder)}")
     return (f"--checkpoint.resume={folder}",)
 

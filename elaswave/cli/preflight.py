@@ -12,7 +12,7 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
-from elaswave.engines.layers.data import tokens
+from elaswave.engines.layers.data import text_files, tokens
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
@@ -90,10 +90,10 @@ def _check_source(config: Config, key: str, source: str, name: str) -> None:
         if path.is_dir() or path.stat().st_size < needed_bytes:
             raise ConfigError(key, name, f"must be a file of at least {needed_bytes} bytes: one sample of uint16 ids")
     elif source == "text" and path.is_file():
-        if not (tokens.is_text(path) or tokens.wrapper_format(path) or config.data.encoding):
+        if not (text_files.is_text(path) or text_files.wrapper_format(path) or config.data.encoding):
             print(f"{key} = {name!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
     elif source == "text" and path.is_dir():
-        search = tokens.find_texts(path)
+        search = text_files.find_texts(path)
         if not search.texts:
             raise ConfigError(key, name, "this folder holds no texts")
         if search.skipped:

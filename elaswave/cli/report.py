@@ -19,7 +19,7 @@ from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.script_report import restart_table, script_facts
 from elaswave.run.monitor.summary import (
     RunReport,
-    carriers_text,
+    backends_text,
     devices_text,
     energy_text,
     json_parts,
@@ -136,8 +136,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("devices", devices_text(report.devices)))
     if snapshots := snapshots_text(report.history):
         rows.append(("snapshots", snapshots))
-    if carriers := carriers_text(report.history):
-        rows.append(("collectives", carriers))
+    if backends := backends_text(report.history):
+        rows.append(("collectives", backends))
     if report.energy is not None:
         rows.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
     if last is not None and last.digest is not None:

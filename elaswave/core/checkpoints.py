@@ -25,7 +25,8 @@ from elaswave.run.events import Recorder
 from elaswave.run.run_folder import first_run_folder, utc_stamp
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
-from elaswave.state.checkpoint.folders import Manifest, Outcome
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest
 from elaswave.state.checkpoint.remote import StoreError
 
 if TYPE_CHECKING:
@@ -349,14 +350,14 @@ def find_undamaged(
     agreed = gather_json(group, damages)[0]
     chosen = find(lambda folder: agreed.get(str(folder), ""))
     if len(set(gather_json(group, chosen and chosen.name))) > 1:
-        raise WorkersDiffer(folders.RESUME_SETTING, str(chosen or folders.AUTO), NOT_SHARED)
+        raise WorkersDiffer(RESUME_SETTING, str(chosen or folders.AUTO), NOT_SHARED)
     return chosen
 
 
 def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
     """Check that all members found the same checkpoint for `checkpoint.resume = "auto"`, and tell the user."""
     if len(set(gather_json(member.world(), origin and str(origin)))) > 1:
-        raise ConfigError(folders.RESUME_SETTING, folders.AUTO, NOT_SHARED)
+        raise ConfigError(RESUME_SETTING, folders.AUTO, NOT_SHARED)
     if member.rank == min(member.client.newest_view.ranks()):
         print_origin(origin)
     return origin

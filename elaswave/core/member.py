@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import torch
 
-from elaswave.base import device
+from elaswave.base import device, device_copies
 from elaswave.base.background_writes import background
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
@@ -247,13 +247,13 @@ class Member:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
         self._passes.clear()
         if self._uses_accelerator:
-            self.mesh.await_device(device.record_event(self.device))
+            self.mesh.await_device(device_copies.record_event(self.device))
 
     def keep_pace(self) -> None:
         """Limit how far the device lags behind the host, so that progress is known. Call it after enqueueing a pass."""
         if not self._uses_accelerator:
             return
-        self._passes.append(device.record_event(self.device))
+        self._passes.append(device_copies.record_event(self.device))
         if len(self._passes) > QUEUED_PASSES_MAX:
             self.mesh.await_device(self._passes.popleft())
 

@@ -11,8 +11,8 @@ from unittest.mock import patch
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from elaswave.base.device import ShardSlot
 from elaswave.base.patches import Patch
+from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
 

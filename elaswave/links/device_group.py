@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 
 import torch
 
-from elaswave.base.device import HostCopies, pinned, record_event
+from elaswave.base.device_copies import HostCopies, pinned, record_event
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh

@@ -15,7 +15,7 @@ from typing import Protocol
 import torch
 
 from elaswave.base.clock import SYSTEM, Deadline
-from elaswave.base.device import record_event
+from elaswave.base.device_copies import record_event
 from elaswave.links.backstop import Backstop
 from elaswave.links.mesh import REPORT_S, Mesh
 

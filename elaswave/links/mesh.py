@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import DeviceNotifier, fetch_all
+from elaswave.base.device_copies import DeviceNotifier, fetch_all
 from elaswave.config import Transport
 from elaswave.control.protocol.handshake import Handshake
 from elaswave.errors import DeadlineExceeded, PeerLost

@@ -19,7 +19,7 @@ from typing import final
 import numpy as np
 import torch
 
-from elaswave.base.device import begin_to_fetch, record_event
+from elaswave.base.device_copies import begin_to_fetch, record_event
 from elaswave.links.spans import Messages
 
 SAMPLE_ELEMENTS = 4096  # of a tensor in an operation

@@ -18,7 +18,8 @@ import torch.distributed as dist
 from torch.torch_version import TorchVersion
 
 from elaswave.base.clock import Deadline
-from elaswave.base.device import CPU, record_event
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import record_event
 from elaswave.base.internals import GLOO_INTERNALS
 from elaswave.base.ranges import count
 from elaswave.config import Collectives

@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device_copies import Read, fetch_all
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.module_tree import ModuleTree

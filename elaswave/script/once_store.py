@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import safetensors.torch
 import torch
 
-from elaswave.base.device import copy_to_device
+from elaswave.base.device_copies import copy_to_device
 from elaswave.base.files import write_file
 from elaswave.base.log import Notices
 from elaswave.errors import ConfigError

@@ -13,7 +13,8 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
-from elaswave.state.states import copy_state, is_immutable
+from elaswave.state.state_copies import copy_state
+from elaswave.state.states import is_immutable
 
 ROWS = 64  # of the parameters with which optimizers are tried out
 WIDTH = 7  # a row is shorter than a processor's vector

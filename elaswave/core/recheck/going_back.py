@@ -18,6 +18,7 @@ from elaswave.launch.command import tell_user
 from elaswave.run.event_fields import Reviewed, WentBack
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, read_manifest
 
 UNKNOWN = 0
 START = "start"  # in place of the path of a checkpoint
@@ -96,7 +97,7 @@ class GoingBack:
         if not self._member.restart.is_possible or self._member.training_index or checkpoints.folder is None:
             return ""
         paths = [*folders.list_checkpoints(checkpoints.folder, checkpoints.run)]
-        if checkpoints.origin is not None and (checkpoints.origin / folders.MANIFEST_FILE).is_file():
+        if checkpoints.origin is not None and (checkpoints.origin / MANIFEST_FILE).is_file():
             paths.append(checkpoints.origin)
         by_step = {_step_of(path): str(path) for path in paths if folders.run_of(path) is not None}
         knows_all_steps = self.digests.get(0) != UNKNOWN and (checkpoints.are_on or search.last <= UNSAVED_STEPS_MAX)
@@ -183,4 +184,4 @@ def _outcome_of(search: Search, first_wrong: int | None) -> str:
 
 
 def _step_of(checkpoint: Path) -> int:
-    return folders.read_manifest(checkpoint).step  # the one that the run has resumed from may have any name
+    return read_manifest(checkpoint).step  # the one that the run has resumed from may have any name

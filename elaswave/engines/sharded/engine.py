@@ -18,7 +18,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
-from elaswave.base.device import CPU, PendingRead
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import PendingRead
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
@@ -51,7 +52,7 @@ from elaswave.engines.sharded.recovery import Recovery
 from elaswave.engines.sharded.restoring import Restorer
 from elaswave.engines.sharded.script_tensors import ScriptTensors
 from elaswave.engines.sharded.served_check import ServedCheck
-from elaswave.engines.sharded.shards import split_state
+from elaswave.engines.sharded.split_state import split_state
 from elaswave.engines.sharded.swap import Swap
 from elaswave.engines.sharded.unsharded_steps import UnshardedSteps
 from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
@@ -68,6 +69,7 @@ from elaswave.script.loop.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
+from elaswave.state.sharded_leaves import replace_marks
 
 Result = TypeVar("Result")
 
@@ -239,7 +241,7 @@ class ShardedEngine(LoopEngine):
         unsharded, tensors, _ = split_state(self.kept.states(start), self.grid.degrees)
         unsharded = states.broadcast(group, unsharded if group.rank == source else None, source)
         if takes:
-            self.kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), start)
+            self.kept.load(replace_marks(unsharded, lambda number, _: tensors[number]), start)
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.installer.load_checkpoint(stored)

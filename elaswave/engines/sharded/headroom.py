@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
 from elaswave.core.collective_backend import gather_json
+from elaswave.engines.sharded.flat_shards import largest_shard
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.shards import ShardVersion, largest_shard
+from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
 

@@ -14,7 +14,7 @@ from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.restoring import LOST_WITH_HOLDERS, NEEDS_FIRST_SHARDS, have_snapshots
-from elaswave.engines.sharded.shards import SplitState
+from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.state import adopt_position
 from elaswave.state.numerics.digests import Digests

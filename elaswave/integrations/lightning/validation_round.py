@@ -20,7 +20,7 @@ from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.variables.undo import Undo
-from elaswave.state import states
+from elaswave.state import state_copies, states
 
 COPIED_MAX = 256 << 20  # bytes of the tensors of module and callbacks, such as the covariances of a metric
 AROUND_ROUND = ("_on_evaluation_model_eval", "_on_evaluation_start", "_on_evaluation_end", "_on_evaluation_model_train")
@@ -207,7 +207,7 @@ class Validation:
             if more or not states.is_storable(metrics):  # such as an image
                 log(metrics, step, **more)
             else:
-                rows.append([states.copy_state(metrics, torch.clone), step, index])
+                rows.append([state_copies.copy_state(metrics, torch.clone), step, index])
 
         with ExitStack() as stack:
             stack.enter_context(replaced(self._trainer._logger_connector, log_metrics=keep))

@@ -19,7 +19,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from elaswave.base.log import worker_log
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
-from elaswave.engines.sharded.fsdp.dtensors import own_rows, part_of
+from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
 from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.gathered import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
@@ -132,7 +132,7 @@ class Accessors:
 
     def flat_shard(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return a flat view of this worker's local shard of a tensor, and tell the engine that the script has it."""
-        shard = own_rows(tensor).view(-1)
+        shard = local_shard_of(tensor).view(-1)
         if self.engine is not None:
             self.engine.script_tensors.note_shard(shard)
         return shard
@@ -152,7 +152,7 @@ def _set_whole(tensor: Any, value: torch.Tensor) -> None:
         raise ValueError("a gradient can be set only between the backward pass and the optimizer's step")
     whole = value.detach().reshape(tensor.shape)
     if isinstance(tensor, DTensor):
-        own_rows(tensor).copy_(part_of(whole, tensor))
+        local_shard_of(tensor).copy_(part_of(whole, tensor))
     else:
         tensor.detach().copy_(whole)
 

@@ -14,6 +14,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from elaswave.base.log import log
 from elaswave.errors import NotElastic
 from elaswave.state.checkpoint import folders, remote
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
 """The folder in a checkpoint that has the shards.
@@ -90,7 +91,7 @@ def _lacks_state(checkpoint: Path) -> bool:
 
 def _lacks_shards(checkpoint: Path) -> bool:
     """Return whether the writing of a checkpoint's shards has begun, but was never completed."""
-    return any(checkpoint.glob(UNFINISHED)) and not (checkpoint / SHARDS_FOLDER / folders.MANIFEST_FILE).exists()
+    return any(checkpoint.glob(UNFINISHED)) and not (checkpoint / SHARDS_FOLDER / MANIFEST_FILE).exists()
 
 
 def _refuse_foreign_shards(checkpoint: Path) -> None:

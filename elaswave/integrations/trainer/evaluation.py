@@ -12,7 +12,7 @@ from accelerate.utils import send_to_device
 from transformers.trainer_pt_utils import nested_concat
 from transformers.trainer_utils import EvalLoopOutput
 
-from elaswave.base.device import copy_to_device, fetch
+from elaswave.base.device_copies import copy_to_device, fetch
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import world

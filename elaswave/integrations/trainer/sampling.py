@@ -13,7 +13,7 @@ import torch
 from accelerate.data_loader import DataLoaderStateMixin
 from accelerate.utils import send_to_device
 
-from elaswave.base.device import copy_to_device, fetch
+from elaswave.base.device_copies import copy_to_device, fetch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced

@@ -87,7 +87,7 @@ class ShardedFiles:
     @contextmanager
     def for_checkpoint(self) -> Iterator[None]:
         """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
-        state_files.settle_saves(self.engine)
+        state_files.finish_saves(self.engine)
         with replaced(self, is_for_checkpoint=True):
             yield
 
@@ -143,7 +143,7 @@ class ShardedFiles:
             if not has_weights:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
-        state_files.settle_saves(self.engine)  # an earlier save that ends later would delete or count this checkpoint
+        state_files.finish_saves(self.engine)  # an earlier save that ends later would delete or count this checkpoint
         self._write_on_main(write_checkpoint, has_weights=has_weights and not has_model)
 
     def write_scheduler(self, folder: str) -> None:

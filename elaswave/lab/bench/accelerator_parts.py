@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.base import device as devices
+from elaswave.base import device_copies
 from elaswave.base.clock import Deadline
 from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Collectives, Config, Numerics, from_mapping
@@ -202,7 +203,7 @@ def _over_links(device: torch.device, size: int) -> dict[str, float]:
         group = device_group.DeviceGroup(cast(Group, twins), staging)
         part = sums.new_empty(size // 2)
         block = min(size, 2 * device_group.TRANSFER_BLOCK)
-        pinned, total = (devices.pinned(length, torch.int64, device=device) for length in (block, block // 2))
+        pinned, total = (device_copies.pinned(length, torch.int64, device=device) for length in (block, block // 2))
 
         def copy() -> None:
             for start in range(0, size, block):
@@ -355,7 +356,7 @@ def _script(config: Config) -> Iterator[Job]:
         job.keep(model, optimizer)
         for step in job.steps(DataLoader(data, 4, shuffle=True), batches_per_step=4, steps=STEPS):
             for batch in step:
-                inputs, sizes, answers = devices.copy_to_device(batch, job.device)
+                inputs, sizes, answers = device_copies.copy_to_device(batch, job.device)
                 cross_entropy(model(inputs, sizes), answers).backward()
             optimizer.step()
             yield job

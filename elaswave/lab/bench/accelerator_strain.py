@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.base import device as devices
+from elaswave.base import device_copies
 from elaswave.config import Collectives, Config
 from elaswave.job import Job, loop_of
 from elaswave.launch.worker.exit_report import this_worker
@@ -73,7 +74,7 @@ def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, 
     is_victim = bool(strain) and loop_of(job).workers.group.rank == 1
     launches_per_layer = LAUNCHES // LAYERS if strain in (KILL, KILL_WHEN_FULL) else 0
     for (batch,) in step:
-        x = devices.copy_to_device(batch, job.device)
+        x = device_copies.copy_to_device(batch, job.device)
         for layer in model:
             x = layer(x).tanh()
             for _ in range(launches_per_layer):
@@ -132,7 +133,7 @@ def frozen(device: torch.device, *, small: bool) -> dict[str, float]:
             if step.number == 2:  # the first one makes tables and workspaces, which stay
                 torch.accelerator.reset_peak_memory_stats()
             for (batch,) in step:
-                model(devices.copy_to_device(batch, device)).sum().backward()
+                model(device_copies.copy_to_device(batch, device)).sum().backward()
             optimizer.step()
         transient_bytes = devices.peak_memory(device) - torch.accelerator.memory_allocated(device)
     return {"frozen_mib": frozen_bytes / 2**20, "transient_mib": transient_bytes / 2**20}

@@ -8,7 +8,8 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
-from elaswave.base.device import CPU, copy_to_device
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import copy_to_device
 from elaswave.config import Config
 from elaswave.engines.layers.build import MicroBatches
 from elaswave.engines.layers.data.dataset import build_dataset

@@ -15,9 +15,9 @@ def local(tensor: Tensor) -> Tensor:
     """Return a tensor's local shard, or all of an unsharded tensor, as a plain tensor in the same memory."""
     if not is_sharded(tensor):
         return tensor.detach()
-    from elaswave.engines.sharded.fsdp.dtensors import own_rows
+    from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 
-    return own_rows(tensor)
+    return local_shard_of(tensor)
 
 
 def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
@@ -26,11 +26,11 @@ def placed_like(values: Tensor, parameter: Tensor) -> Tensor:
         return values
     if not is_sharded(parameter):
         return values.to(parameter.device)
-    from elaswave.engines.sharded.fsdp.dtensors import part_of, with_rows
+    from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, part_of
 
     if values.shape == parameter.shape:
         values = part_of(values, parameter).clone(memory_format=torch.contiguous_format)
-    return with_rows(values.to(parameter.device), parameter)
+    return dtensor_like(values.to(parameter.device), parameter)
 
 
 def optimized(parameter: nn.Parameter) -> nn.Parameter:

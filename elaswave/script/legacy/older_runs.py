@@ -15,6 +15,7 @@ from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.legacy import corrections
 from elaswave.script.legacy.batch_sizes import sizes_by_identity, undivided
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import read_manifest
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -93,7 +94,7 @@ def _tell_of_passed_checkpoint(loop: "Loop", other_sizes: Callable[[], Mapping[s
     folder = folders.find_resumable(
         member.config, member.run_folder, lambda manifest: "" if manifest.corpus in other_sizes() else "with other data"
     )
-    if folder and folders.run_of(folder) and (size := other_sizes().get(folders.read_manifest(folder).corpus)):
+    if folder and folders.run_of(folder) and (size := other_sizes().get(read_manifest(folder).corpus)):
         log.warning(OTHER_SIZE.format(folder=folder, size=size))
 
 
@@ -102,7 +103,7 @@ def _check_resumed(loop: "Loop", state: Mapping[str, Any], other_sizes: Callable
     folder = loop.member.checkpoints.origin
     assert folder is not None
     asked = batch_size_of(loop.batches.loader)
-    identity = folders.read_manifest(folder).corpus
+    identity = read_manifest(folder).corpus
     has_same_batches = identity == loop.member.data_identity and not loop.batches.stream
     if not has_same_batches and (size := other_sizes().get(identity)):
         raise ConfigError("DataLoader.batch_size", asked, OTHER_SIZE.format(folder=folder, size=size))

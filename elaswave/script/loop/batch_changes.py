@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.script.variables.changes import add_outermost, outermost, within
 from elaswave.script.variables.own_values import Capture
 from elaswave.script.variables.resets import Changed, new_changes

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from elaswave.base.device import PendingRead, copy_to_device
+from elaswave.base.device_copies import PendingRead, copy_to_device
 from elaswave.errors import ConfigError
 from elaswave.script.kept import set_buffer
 from elaswave.script.loop.caches import Attributes, CacheAttributes, is_cache

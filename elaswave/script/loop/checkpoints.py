@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from elaswave.base.device import CPU, never_used_memory, record_event
+from elaswave.base.device import CPU, never_used_memory
+from elaswave.base.device_copies import record_event
 from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.core.checkpoints import (
@@ -32,10 +33,11 @@ from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY
 from elaswave.script.legacy.older_runs import check_step_size
 from elaswave.script.loop.state import inherit_script_state
 from elaswave.script.replay.verification import read_reference
-from elaswave.state import states
+from elaswave.state import state_copies
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
-from elaswave.state.checkpoint.folders import Manifest, Outcome
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import RESUME_SETTING, Manifest, read_manifest
 from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
@@ -128,7 +130,7 @@ def start_training(loop: "Loop") -> int:
         return loop.status.index
     if loop.status.has_skipped_epochs and loop.checkpoint_state["loop"] != loop.status.first_index:
         why = "is another one than `job.resume_epoch()` has found, before the data was known; name it by its path"
-        raise ConfigError(folders.RESUME_SETTING, str(loop.member.checkpoints.origin), why)
+        raise ConfigError(RESUME_SETTING, str(loop.member.checkpoints.origin), why)
     inherit_script_state(loop, loop.checkpoint_state)
     return loop.checkpoint_state["loop"]
 
@@ -150,7 +152,7 @@ def marks_to_resume(loop: "Loop") -> Mapping[str, Any]:
     """
     with suppress(ElasWaveError, OSError):
         if not arrival.is_late() and (origin := _origin_by_model(loop, folders.unchecked)) is not None:
-            return folders.read_manifest(origin).scalars
+            return read_manifest(origin).scalars
     return {}
 
 
@@ -161,7 +163,7 @@ def marks_for_shapes(member: "Member", shapes: set[tuple[int, ...]]) -> Mapping[
     """
     with suppress(ElasWaveError, OSError):
         origin = _origin_for(member, lambda saved: shapes <= {*map(tuple, saved.shapes.values())}, folders.unchecked)
-        return None if origin is None else folders.read_manifest(origin).scalars
+        return None if origin is None else read_manifest(origin).scalars
     return None
 
 
@@ -284,7 +286,7 @@ class StateSaver:
         device = self._device
         state = self._state()
         manifest = self._manifest(int(digest, 16) if digest else self._kept.digest(self._member.mesh.read), state)
-        copies = [states.copy_state(state, self._copier())]
+        copies = [state_copies.copy_state(state, self._copier())]
         copied = record_event(device)
 
         def write_copy(path: Path) -> Outcome:
@@ -292,7 +294,7 @@ class StateSaver:
             stream = torch.Stream(device)
             stream.wait_event(copied)
             with stream:
-                host_copy = states.copy_state(copies.pop(), states.on_host)  # frees memory of the device
+                host_copy = state_copies.copy_state(copies.pop(), state_copies.on_host)  # frees memory of the device
             return kept_file.write(host_copy, manifest, path)
 
         return write_copy
@@ -312,7 +314,7 @@ class StateSaver:
                     return tensor.clone()
                 free_bytes = 0
             member.await_device()  # wait here, where failures are noticed: the blocking copy can't notice them
-            return states.on_host(tensor)
+            return state_copies.on_host(tensor)
 
         return copy_of
 
@@ -378,7 +380,7 @@ class StateSaver:
         if origin is None:
             return None
         state = self._read(origin, readers)
-        manifest = folders.read_manifest(origin)
+        manifest = read_manifest(origin)
         state["next_step"] = None if is_reviewed else read_reference(origin)  # a review compares steps itself
         state["per_step"] = manifest.setting("training", "train_batch_size")
         for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import log
 from elaswave.core.member import Member
 from elaswave.core.recheck.machine import describe_machine

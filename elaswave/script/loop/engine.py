@@ -6,7 +6,7 @@ from typing import Any, NoReturn, TypeVar
 
 import torch
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.formatting import counted
 from elaswave.base.topology import View
 from elaswave.core.ending import error_after_saving

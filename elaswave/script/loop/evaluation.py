@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
 from elaswave.errors import NotElastic
 from elaswave.script.kept import Kept, is_sharded

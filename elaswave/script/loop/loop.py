@@ -8,7 +8,8 @@ from dataclasses import replace
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
+from elaswave.base.allocation import release_freed_memory, retain_freed_memory
+from elaswave.base.device import CPU
 from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice, note_dismissal
 from elaswave.core.engine import StepResult
 from elaswave.core.member import Member

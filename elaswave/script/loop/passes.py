@@ -15,7 +15,7 @@ import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.errors import NotElastic
-from elaswave.state import states
+from elaswave.state import state_copies, states
 
 CERTAIN = "certain"  # in place of the digest of an answer that was no guess
 UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}"
@@ -61,7 +61,7 @@ def copy_of(value: Any) -> Any:
 
     Collectives write into the tensors that they are given, and scripts into those that they get.
     """
-    return states.copy_state(value, torch.clone)
+    return state_copies.copy_state(value, torch.clone)
 
 
 def _digest_of(values: Sequence[Any]) -> str:

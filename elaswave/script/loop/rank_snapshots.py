@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.device import PendingRead, finish_reads
+from elaswave.base.device_copies import PendingRead, finish_reads
 from elaswave.base.log import Notices, worker_log
 from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.passes import copy_of

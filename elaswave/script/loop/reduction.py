@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import CPU, finish_reads
+from elaswave.base.device import CPU
+from elaswave.base.device_copies import finish_reads
 from elaswave.core.recheck.referee import Ruling
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.reports import Reports, maxima, sparse_rows

@@ -8,7 +8,7 @@ Where the script can't be set back to that point, all workers restart from it.
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import worker_log
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.script.loop.neighbour_notes import Row

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.errors import ConfigError, CorruptState, NotElastic
 from elaswave.links.reports import Summary, concatenation
 from elaswave.state import states

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.base.log import worker_log
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.neighbour_notes import Row

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_map
 
-from elaswave.base.device import reserve_heap, retain_freed_memory
+from elaswave.base.allocation import reserve_heap, retain_freed_memory
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival

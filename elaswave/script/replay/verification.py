@@ -20,6 +20,7 @@ from elaswave.script.replay.fallback import Fallback
 from elaswave.script.replay.modes import Mode
 from elaswave.script.replay.replay import Replay
 from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import RESUME_SETTING
 
 NEXT_STEP_FILE = "next_step.json"
 FILE_BYTES_MAX = 1 << 20
@@ -116,7 +117,7 @@ class Verification:
         if has_skipped and not changed:
             self._fallback.restart_job(problem)
             why = f"{problem}; --elasticity.script_state=replay replays all steps before it"
-            raise ConfigError(folders.RESUME_SETTING, str(self._member.checkpoints.origin), why)
+            raise ConfigError(RESUME_SETTING, str(self._member.checkpoints.origin), why)
         if not self._status.is_main:
             return
         if not changed:

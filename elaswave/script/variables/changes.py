@@ -26,7 +26,7 @@ from elaswave.run.events import Recorder
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
-from elaswave.state import rng, states
+from elaswave.state import rng, state_copies, states
 
 STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
 NAMES_MAX = 12  # paths that one line of output names
@@ -215,7 +215,7 @@ class Changes:
                 change = change._replace(is_sent=False, value=None)
                 size = 0
             bytes_left -= size
-            changes.append(tuple(change._replace(value=states.copy_state(change.value, _compact))))
+            changes.append(tuple(change._replace(value=state_copies.copy_state(change.value, _compact))))
         return changes
 
     def restore(

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 
 from elaswave.base import device as devices
+from elaswave.base import device_copies
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import module_of
 from elaswave.errors import ProtocolError
@@ -346,7 +347,7 @@ class OnDevice:
     def __init__(self) -> None:
         self._copies = list[DeviceCopy]()
         self._changes = list[Mapping[str, Change | None]]()
-        self._reads = list[devices.PendingRead]()
+        self._reads = list[device_copies.PendingRead]()
         self._events = list[torch.Event]()
         self._changes_in_reads = list[Mapping[str, Change | None]]()
 
@@ -386,8 +387,8 @@ class OnDevice:
     def start(self) -> None:
         """Begin to copy the held tensors to the host, without waiting for the device."""
         blocks = [(copy.block, copy) for copy in self._copies if copy.block is not None and copy.is_awaited]
-        self._reads = [(devices.begin_to_fetch(block), copy.receive) for block, copy in blocks]
-        self._events = [devices.record_event(device) for device in {block.device for block, _ in blocks}]
+        self._reads = [(device_copies.begin_to_fetch(block), copy.receive) for block, copy in blocks]
+        self._events = [device_copies.record_event(device) for device in {block.device for block, _ in blocks}]
         self._changes_in_reads = self._changes
         self._copies = []
         self._changes = []

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 
 import torch
 
-from elaswave.base.device import finish_reads
+from elaswave.base.device_copies import finish_reads
 from elaswave.script.variables.capture.outbox import Outbox
 from elaswave.script.variables.capture.records import Capture, RankValues, message_of, values_of
 from elaswave.script.variables.capture.restore import Restoration

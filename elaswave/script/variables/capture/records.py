@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from elaswave.base.device import PendingRead
+from elaswave.base.device_copies import PendingRead
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.state import states
 
