@@ -9,16 +9,17 @@ import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from elaswave.base.device import Read, fetch_all
-from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, own_rows, rows_in, sharding_of
+from elaswave.base.device_copies import Read, fetch_all
+from elaswave.engines.sharded.fsdp.dtensors import leaf_for, leaf_of, local_of, local_shard_of, rows_in, sharding_of
 from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.master_weights import master_of, showing_masters
 from elaswave.engines.sharded.module_states import ModuleStates
 from elaswave.engines.sharded.optimizers import RowwiseSteps
 from elaswave.script.kept import Kept, is_sharded
-from elaswave.state import states
+from elaswave.state import state_copies
 from elaswave.state.numerics.digests import Digests, Piece, form_of, whole_piece
+from elaswave.state.sharded_leaves import ShardedLeaf
 
 
 class ShardedKept(Kept):
@@ -78,7 +79,8 @@ class ShardedKept(Kept):
             return super()._load_object(kept_object, state)
         with self.by_row.shown_to(kept_object):
             return super()._load_object(
-                kept_object, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
+                kept_object,
+                state_copies.copy_state(state, lambda tensor: local_shard_of(tensor) if is_sharded(tensor) else tensor),
             )
 
     def names_by_id(self) -> dict[int, str]:
@@ -135,7 +137,7 @@ class ShardedKept(Kept):
         return digests
 
 
-def _is_first_holder(leaf: states.ShardedLeaf, partner: int) -> bool:
+def _is_first_holder(leaf: ShardedLeaf, partner: int) -> bool:
     """Return whether this partner of a model-parallel group counts its part of a tensor, as none before has it."""
     return leaf.is_divided or partner % leaf.partners == 0
 

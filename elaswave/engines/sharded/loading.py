@@ -8,16 +8,16 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.device import copy_in_pieces
-from elaswave.engines.sharded.fsdp.dtensors import leaf_of, own_rows, with_rows
+from elaswave.base.device_copies import copy_in_pieces
+from elaswave.engines.sharded.flat_shards import LocalShards
+from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, leaf_of, local_shard_of
 from elaswave.engines.sharded.fsdp.held_tensors import free_local_shard, memory_of
 from elaswave.engines.sharded.fsdp.in_place import dtensor_for, free_parameter, kinds_of
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import LocalShards, split_state
+from elaswave.engines.sharded.split_state import split_state
 from elaswave.script.kept import is_sharded
 from elaswave.script.variables.values import digest_of_state
-from elaswave.state import states
-from elaswave.state.states import ShardedLeaf
+from elaswave.state.sharded_leaves import ShardedLeaf, is_mark, replace_marks
 
 
 def free_shards(kept: ShardedKept, aliases: Sequence[torch.Tensor], device: torch.device) -> None:
@@ -50,8 +50,8 @@ def filled(kept: ShardedKept, unsharded: Mapping[str, Any], shards: LocalShards)
     weights = dict[int, torch.Tensor]()
     for weight, (number, leaf) in _weights_with_placeholders(kept, unsharded):
         if memory_of(weight) in memories and leaf == leaf_of(weight, kept.grid.degrees):
-            weights[number] = with_rows(copy_in_pieces(own_rows(weight), shards[number]), weight)
-    return states.replace_marks(
+            weights[number] = dtensor_like(copy_in_pieces(local_shard_of(weight), shards[number]), weight)
+    return replace_marks(
         unsharded, lambda number, leaf: weights[number] if number in weights else new_tensor(number, leaf)
     )
 
@@ -68,7 +68,7 @@ def preserving_states(kept: ShardedKept) -> Iterator[None]:
     after = split_state(kept.states(), kept.grid.degrees)
     for kept_object, state, new_state in zip(kept.objects, before.unsharded, after.unsharded, strict=True):
         if digest_of_state(state) != digest_of_state(new_state):
-            kept.load_one(kept_object, states.replace_marks(state, lambda number, _: before.tensors[number]))
+            kept.load_one(kept_object, replace_marks(state, lambda number, _: before.tensors[number]))
 
 
 def _weights_with_placeholders(
@@ -78,5 +78,5 @@ def _weights_with_placeholders(
     for module, state in zip(kept.objects, unsharded["kept"], strict=False):
         if isinstance(module, nn.Module) and isinstance(state, Mapping):
             for name, weight in kept.module_states.state_of(module).items():
-                if is_sharded(weight) and states.is_mark(state.get(name)):
-                    yield weight, states.replace_marks(state[name], lambda number, leaf: (number, leaf))
+                if is_sharded(weight) and is_mark(state.get(name)):
+                    yield weight, replace_marks(state[name], lambda number, leaf: (number, leaf))

@@ -11,18 +11,20 @@ from torch.optim import Optimizer
 
 from elaswave.core.checkpoints import writers_of
 from elaswave.engines.sharded.checkpoints import ShardSaver, checkpoint_part, read_flat_shard
+from elaswave.engines.sharded.flat_shards import packed
 from elaswave.engines.sharded.frozen import whole_digest
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.fsdp.units import units_of
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.master_weights import showing_masters
 from elaswave.engines.sharded.resharding import layout
-from elaswave.engines.sharded.shards import packed, split_state, with_shard
+from elaswave.engines.sharded.split_state import split_state, with_shard
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders, kept_file
+from elaswave.state.checkpoint import kept_file
 from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.manifests import read_manifest
 from elaswave.state.checkpoint.tensors import write
-from elaswave.state.states import marked_leaves
+from elaswave.state.sharded_leaves import marked_leaves
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
@@ -68,18 +70,18 @@ def save_shards(
                 write_part = _copy_part(engine, folder, step, model, optimizers, others)
             saver.start_script_checkpoint(step, write_part, finish)
         if not in_background:
-            settle_saves(engine)
+            finish_saves(engine)
 
     saver.wait()
     engine.unsharded_tensors.write_checkpoint(save)
 
 
-def settle_saves(engine: "ShardedEngine") -> None:
+def finish_saves(engine: "ShardedEngine") -> None:
     """Wait until the checkpoints that `save_shards` has begun are complete or have failed. Collective."""
     saver = cast(ShardSaver, engine.loop.saver)
     saver.wait()
     engine.collectives.check_all_do("waits for the shards of a checkpoint")
-    engine.collectives.communicate(saver.settle_script_checkpoints)
+    engine.collectives.communicate(saver.wait_for_script_checkpoints)
 
 
 def _copy_part(
@@ -136,7 +138,7 @@ def load_shards(
     state = with_shard(stored, leaves, shard, units, grid, dist.get_rank())
     with showing_masters([model, *others.values()], are_written=True):
         frozen = _load(folder, state, model, optimizers, others)
-    step = folders.read_manifest(folder).step
+    step = read_manifest(folder).step
 
     def check_frozen() -> None:
         if engine.loop.workers.has_state and engine.member.step == step:  # a later worker is checked when it joins

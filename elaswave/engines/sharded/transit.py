@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.device import PendingRead, copy_in_pieces, scratch
+from elaswave.base.allocation import scratch
+from elaswave.base.device_copies import PendingRead, copy_in_pieces
 from elaswave.base.ranges import Ranges
-from elaswave.engines.sharded.shards import ShardVersion, largest_shard, words_of
+from elaswave.engines.sharded.flat_shards import largest_shard
+from elaswave.engines.sharded.shard_versions import ShardVersion, words_of
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
