@@ -29,7 +29,7 @@ UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMPTION_OPTIONS = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
 HEADER = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "failure")
 DEGREES = {"tp": "tensor", "cp": "context", "ep": "expert"}
-CARRIER_NAMES = {"links": "no NCCL", "nccl": "ElasWave"}
+BACKEND_NAMES = {"links": "no NCCL", "nccl": "ElasWave"}
 TEXT_ABOVE_TABLE = "For each worker: GB in memory of device and host, and GB received in a step."
 TEXT_BELOW_TABLE = """\
 These are estimates: no job has run on GPUs yet. They are for AdamW with float32
@@ -123,7 +123,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     rows = []
     for model, costs_by_way in ways.items():
         plain, *_ = costs_by_way.values()
-        rows += [(model, CARRIER_NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
+        rows += [(model, BACKEND_NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
     assumptions = "Assumed: " + " ".join(
         f"{option} {format_amount(assumed[field.name])}"
         for option, field in ASSUMPTION_OPTIONS.items()

@@ -56,10 +56,10 @@ class ReplicatedEngine(LoopEngine):
         is_new = self.loop.kept.add(thing)
         if copies is None or not is_new or not isinstance(thing, torch.optim.Optimizer):
             return
-        if not (obstacle := why_not_alone(thing)):
+        if not (reason := why_not_alone(thing)):
             self._holders.append(Holders(self.loop.workers, thing, copies))
         elif self.member.starts_as_main:
-            log.info(f"every worker keeps the whole state of {type(thing).__name__}: {obstacle}")
+            log.info(f"every worker keeps the whole state of {type(thing).__name__}: {reason}")
 
     def parameters_of_backward(self) -> list[torch.nn.Parameter]:
         return self.loop.kept.summed_parameters()

@@ -48,8 +48,8 @@ def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.T
     They travel along a tree, in which a subtree has consecutive rows.
     """
     num_shards = tensor.device_mesh.shape[-1]
-    own_rows = tensor.to_local()
-    if group.rank >= num_shards or not own_rows.numel():
+    own_shard = tensor.to_local()
+    if group.rank >= num_shards or not own_shard.numel():
         return
     position = tree.position_of(group.rank, num_shards)
     shard_rows = math.ceil(len(tensor) / num_shards)
@@ -58,7 +58,7 @@ def _send_rows(group: Group, tensor: DTensor, dtype: torch.dtype, whole: torch.T
         """Return the row at which a rank's shard begins, counted from the first row of this member's."""
         return min(rank * shard_rows, len(tensor)) - group.rank * shard_rows
 
-    (on_host,) = group.mesh.read([own_rows.to(dtype).contiguous()])
+    (on_host,) = group.mesh.read([own_shard.to(dtype).contiguous()])
     end = max((ranks.stop for ranks in position.subtrees), default=group.rank + 1)
     rows = on_host.new_empty(row_of(end), *tensor.shape[1:]) if whole is None else whole
     rows[: len(on_host)] = on_host

@@ -357,6 +357,7 @@ class Boundaries:
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
             if why_unshrinkable := loop.ranks.steering.why_unshrinkable:
+                loop.waiting.end()
                 loop.ranks.takeover.collect()
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None

@@ -73,6 +73,6 @@ def test_an_optimizer_that_makes_its_state_in_its_constructor_can_be_divided(kin
 
 
 def test_a_trial_that_fails_shows_its_error():
-    obstacle = why_not_alone(torch.optim.LBFGS([nn.Parameter(torch.randn(4))]))
-    assert "raised TypeError: " in obstacle
-    assert "closure" in obstacle
+    reason = why_not_alone(torch.optim.LBFGS([nn.Parameter(torch.randn(4))]))
+    assert "raised TypeError: " in reason
+    assert "closure" in reason
