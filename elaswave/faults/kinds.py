@@ -299,7 +299,7 @@ def _reset(connection: socket.socket) -> None:
 
 
 class ClockJump(Fault):
-    """The wall clock of the worker is set."""
+    """The wall clock of the worker is set. Its events keep the true time, so that the report can measure the job."""
 
     what: Literal["clock"] = "clock"
     default_phase: ClassVar[StepPart] = StepPart.FORWARD
@@ -307,7 +307,7 @@ class ClockJump(Fault):
     """Seconds ahead of the true time; negative: behind."""
 
     def in_worker(self, worker: Worker) -> Harm:
-        return Harm(do=lambda: SYSTEM.set_ahead(self.jump_s), fields={"ahead_s": self.jump_s})
+        return Harm(do=lambda: SYSTEM.set_ahead(self.jump_s))
 
 
 # -- what happens to the whole job --------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """The outside half of a scenario: follows the state of a run, and injects faults of processes, network and disk."""
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
@@ -85,7 +85,7 @@ class Timing:
             self.seen = happened if self.seen is None else self.seen
             ready = happened >= self.seen + fault.nth
         else:
-            ready = fault.spare_by is None or bool(run.spare_pids) or run.step >= fault.spare_by - 1
+            ready = fault.spare_by is None or run.num_spares > 0 or run.step >= fault.spare_by - 1
         if self.at_s is None and ready:
             self.at_s = now + fault.delay_s
         return self.at_s is not None and now >= self.at_s
@@ -115,6 +115,7 @@ class _ActiveFault:
     at_s: float
     undo: Undo
     fault: Fault
+    hit_pids: Mapping[int | None, int | None]  # by rank; None for both if it hits the whole job
 
 
 @dataclass(slots=True)
@@ -202,14 +203,15 @@ class Nemesis:
             self._undo(active)
 
     def _undo(self, active: _ActiveFault) -> None:
-        """End a fault that lasts, such as a network cut, and record that as a `heal` event."""
+        """End a fault that lasts, such as a network cut, and record a `heal` event for each of its victims."""
         self._active.remove(active)
         active.undo()
         more = {"what": active.fault.what, **active.fault.extra_fields()}
         step = self.run.step + 1
-        self.recorder.emit(
-            event_fields.FaultInjected, what="heal", target_rank=None, target_pid=None, step=step, more=more
-        )
+        for rank, pid in active.hit_pids.items():
+            self.recorder.emit(
+                event_fields.FaultInjected, what="heal", target_rank=rank, target_pid=pid, step=step, more=more
+            )
 
     def _undo_later(self, event: RawEvent, now: float) -> None:
         """Schedule the end of a fault that a worker has done to itself and can't undo, if the event tells of one.
@@ -223,7 +225,8 @@ class Nemesis:
         fault = kind(**{key: more[key] for key in kind.own_keys() if key in more})
         undo = fault.undo_for([Process(event["target_pid"])])
         if undo is not None and fault.lasts_s is not None:
-            self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault))
+            hit_pids = {event.get("target_rank"): event["target_pid"]}
+            self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault, hit_pids=hit_pids))
 
     def _inject(self, timing: Timing, now: float) -> bool:
         """Inject a fault, if its victims are there; returns whether that was the last time."""
@@ -237,12 +240,13 @@ class Nemesis:
         else:
             for claiming_rank, hit_ranks, victims in self._targets(fault, ranks):
                 if claim(self.run_folder, name, claiming_rank):
-                    for rank in hit_ranks:
-                        pid = None if rank is None else self.run.rank_states[rank].pid
+                    pids = {rank: None if rank is None else self.run.rank_states[rank].pid for rank in hit_ranks}
+                    for rank, pid in pids.items():
                         fault.record(self.recorder, name, self.run.step + 1, rank, pid)
                     undo = fault.from_outside(self.run_folder, victims)
                     if fault.lasts_s is not None:
-                        self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault))
+                        at_s = now + fault.lasts_s
+                        self._active.append(_ActiveFault(at_s=at_s, undo=undo, fault=fault, hit_pids=pids))
         return timing.count_injection(self.run, now)
 
     def _victims(self, fault: Fault, name: str) -> tuple[int, ...] | None:

@@ -231,7 +231,7 @@ def _parsed(line: bytes) -> object:
 
 
 def _in_true_time(events: Sequence[Event]) -> list[Event]:
-    """Return the events of a process with correct times, also after a fault has set its clock."""
+    """Return the events of a process with correct times, also if an earlier release has let a fault shift them."""
     corrected = []
     ahead_s = 0.0
     for event in events:

@@ -123,7 +123,7 @@ class Ended(Event):
 
 @event(Kind.JOINED)
 class Joined(Event):
-    """A worker has joined the job."""
+    """A worker has become a member of the job. One that comes to a running job has no state yet."""
 
     epoch: int
     """The view number, as in all events; not an epoch of the data."""
@@ -406,7 +406,7 @@ class FaultInjected(Event):
     element: int | None = None
     bit: int | None = None
     ahead_s: float | None = None
-    """Seconds by which a clock is ahead from now on."""
+    """Seconds by which this worker's later events are ahead; only in runs of earlier releases."""
 
 
 class HarmFields(TypedDict, total=False):
@@ -418,7 +418,6 @@ class HarmFields(TypedDict, total=False):
     tensor: str
     element: int
     bit: int
-    ahead_s: float
 
 
 @event(Kind.COSTS)
@@ -566,15 +565,16 @@ class SilenceFields(TypedDict, total=False):
 
 @event(Kind.SPARE)
 class Spare(Event):
-    """A spare is ready, or was activated."""
+    """A spare is ready, was activated, or has ended."""
 
     worker_id: str
     """Id of the spare, whose process id is the next field."""
     pid: int | None
+    node_id: str = recorded()
     what: str
-    """What has happened: `ready` or `activated`."""
+    """What has happened: `ready`, `activated` or `ended`."""
     local_rank: int | None = None
-    """The local rank that it takes over; null while it is only ready."""
+    """The local rank that it takes over; null unless it was activated."""
 
 
 @event(Kind.WAITING)

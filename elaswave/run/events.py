@@ -8,9 +8,10 @@ from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Any, ClassVar, ParamSpec, Protocol, cast
 
-from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.clock import Clock, SystemClock
 
 P = ParamSpec("P")
+EVENT_CLOCK = SystemClock()  # the fault `clock` doesn't set this one, or the events could not be compared in time
 
 
 class Phase(StrEnum):
@@ -112,7 +113,7 @@ class Recorder:
     """Adds the time and `identity`, such as rank and process id, to events, and passes them to the sinks in order."""
 
     def __init__(
-        self, sinks: tuple[Sink, ...] = (), identity: Mapping[str, Any] | None = None, clock: Clock = SYSTEM
+        self, sinks: tuple[Sink, ...] = (), identity: Mapping[str, Any] | None = None, clock: Clock = EVENT_CLOCK
     ) -> None:
         self._sinks = sinks
         self.identity: dict[str, Any] = dict(identity or {})

@@ -36,7 +36,8 @@ def test_reset_connections_and_set_clocks_cost_nobody(
     with MiniJob(starter, folder, faults=scenario_toml(faults), overrides=overrides) as job:
         history = job.wait()
     assert digests(history) == reference
-    assert [fault.what for fault in history.faults if fault.what != "clock"] == ["reset", "reset", "hold"]
+    assert [fault.what for fault in history.faults] == ["reset", "clock", "reset", "hold"]
+    assert [commit.t for commit in history.commits if commit.step == 4] > [history.faults[1].t], "times stay true"
     assert len(workers(history)) == 4, "everybody has kept its process"
 
 

@@ -189,5 +189,5 @@ def write_run(folder: Path, events: Iterable[Mapping[str, Any]], config: Mapping
             f"rank-{event['rank']}-{event['worker_id']}" if event["kind"] != "death" and "rank" in event else "node-a0"
         )
         with (folder / "events" / f"{name}.jsonl").open("a") as file:
-            file.write(json.dumps(event) + "\n")
+            file.write(json.dumps(event, separators=(",", ":")) + "\n")
     return folder

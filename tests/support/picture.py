@@ -1,10 +1,19 @@
-"""Writes the picture of docs/recovery.md: the report's chart of the step that a run's first failure has interrupted.
+"""Writes the manual's pictures of a run's report.
 
-elaswave demo; cd tests; ../.venv/bin/python -m support.picture ../runs/RUN-demo
+docs/recovery.svg is the chart of the step that the first failure has interrupted:
+
+    elaswave demo; cd tests; ../.venv/bin/python -m support.picture recovery ../runs/RUN-demo
+
+docs/report.png is the top of the page, for the README's torchrun job. It needs Chromium:
+
+    cd tests; ../.venv/bin/python -m support.picture report ../runs/latest
 """
 
+import os
 import re
+import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 from elaswave.run.monitor import charts
@@ -12,7 +21,8 @@ from elaswave.run.monitor.markup import LEFT, STYLE, WIDTH, Markup, el
 from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.timeline import Window, windows
 
-PICTURE = Path(__file__).parents[2] / "docs" / "recovery.svg"
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE_SIZE = "1100,640"
 LEGEND_HEIGHT = 34.0
 LETTER_WIDTH = 6.5
 
@@ -48,5 +58,18 @@ def _legend(window: Window, y: float) -> Markup:
     return el("g", *keys)
 
 
+def take_screenshot(run_folder: Path, path: Path) -> None:
+    write_report(run_folder)
+    with tempfile.TemporaryDirectory() as profile:
+        flags = ["--headless", "--disable-gpu", "--disable-background-networking", "--hide-scrollbars"]
+        flags += ["--no-sandbox"] * (os.geteuid() == 0)
+        flags += [f"--user-data-dir={profile}", f"--window-size={PAGE_SIZE}", f"--screenshot={path}"]
+        subprocess.run(["chromium", *flags, (run_folder.resolve() / "report.html").as_uri()], check=True, timeout=120)
+
+
 if __name__ == "__main__":
-    PICTURE.write_text(picture(Path(sys.argv[1])) + "\n")
+    name, folder = sys.argv[1:]
+    if name == "report":
+        take_screenshot(Path(folder), DOCS / "report.png")
+    else:
+        (DOCS / "recovery.svg").write_text(picture(Path(folder)) + "\n")

@@ -295,6 +295,7 @@ class NodeWorkers:
         if kill:
             self.actions.append(Kill(worker.pid))
         if worker.spare:
+            self.actions.append(RecordEvent(Spare, what="ended", pid=worker.pid, worker_id=worker.worker_id))
             self._report_spares()
         # It is no failure if a spare dies, or a worker that has ended as planned or was sent away.
         if worker.spare or worker.fate is not None or worker.turned_away not in (None, msg.Turn.FENCED):

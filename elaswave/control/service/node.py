@@ -249,7 +249,7 @@ class NodeService:
                 agent_log.warning("%s", message)
                 self.recorder.emit(Error, message=message, is_warning=True)
             case RecordEvent(kind, fields):
-                self.recorder.emit(kind, **fields)
+                self.recorder.emit(kind, **{"node_id": self.node_id, **fields})
             case Published(view, follows):
                 members = [(member.rank, member.worker_id, member.pid) for member in view.members]
                 self.recorder.emit(

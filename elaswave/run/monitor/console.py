@@ -93,7 +93,7 @@ class Console:
         for event in events:
             self._show_event(event)
         run = self.run
-        state = run.step, run.loss, run.ranks, run.epoch, run.is_waiting, len(run.mttrs_s)
+        state = run.step, run.loss, run.num_training, run.epoch, run.is_waiting, len(run.mttrs_s)
         if self._live is not None and state != self._shown_state:
             self._live.start()  # this hides the cursor, so it waits until here, where `finish` is sure to follow
             self._shown_state = state
@@ -123,7 +123,7 @@ class Console:
     def _show_event(self, event: RawEvent) -> None:
         """Update the run's state with an event, and print its line and those of the recoveries that it completes."""
         line = self.run.observe(event)
-        is_in_display = self._live is not None and event.get("kind") == Kind.STEP_COMMITTED
+        is_in_display = self._live is not None and line is not None and line.is_progress
         if line is not None and line.tone is not Tone.DETAIL and not is_in_display:
             self._print_line(line)
         for recovery in self.run.measure(event):
@@ -141,7 +141,7 @@ class Console:
         run = self.run
         if run.epoch == 0:
             return Group(Text(run.describe(RunStatus.STARTING), style="dim"))
-        state = Text(counted(len(run.ranks), "worker"), style="dim")
+        state = Text(counted(run.num_training, "worker"), style="dim")
         if run.is_waiting:
             state.append("  paused: waiting for workers", style="yellow")
         if run.recoveries:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from pydantic_core import from_json
 
 from elaswave.run.event_files import CHUNK_BYTES, parse_lines
-from elaswave.run.event_reading import as_integer, time_of
+from elaswave.run.event_reading import as_integer, as_mapping, time_of
 from elaswave.run.events import PHASES, Kind
 
 AROUND_STEPS = 60  # steps on each side of an unusual one that keep their events
@@ -160,7 +160,8 @@ class _Reader:
         """Allocate a row for each step that the files could hold; `micro_batches` is the number in a usual step."""
         sizes = [path.stat().st_size for path in paths]
         self._micro_batches = micro_batches
-        self._first_step = min(step for step in map(_first_step, paths) if step is not None)
+        self._first_steps = [step for step in map(_first_step, paths) if step is not None]  # of each worker
+        self._first_step = min(self._first_steps)
         self._rows = np.zeros(sum(sizes) // COMMIT_BYTES_MIN, _ROW)  # pages that stay empty take no memory
         self._num_rows = 0
         # Sample about `SAMPLES` places, at multiples of 100: workers record the spans of every hundredth step.
@@ -261,7 +262,10 @@ class _Reader:
                 raise Irregular
             # A step is unusual unless it has each micro-batch exactly once.
             is_unusual |= (rows["size"] == size) & (rows["batches"] != np.uint64(_hash_of(tuple(range(size)))))
-        is_unusual[[0, -1]] = True  # the first and the last step
+        faults = [as_mapping(event.get("more")) for event in self._events if event.get("kind") == Kind.FAULT]
+        fault_ends = [fault["until"] for fault in faults if "until" in fault]  # no event tells of these
+        indexes = np.array([*self._first_steps, *fault_ends]) - self._first_step
+        is_unusual[[*indexes.clip(0, len(rows) - 1), -1]] = True
         is_unusual[1:] |= rows["epoch"][1:] != rows["epoch"][:-1]
         latest_t = np.maximum.accumulate(rows["t"])
         for event in self._events:

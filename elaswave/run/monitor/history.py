@@ -28,6 +28,7 @@ from elaswave.run.event_fields import (
 )
 from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time, read, time_of
 from elaswave.run.events import Kind
+from elaswave.run.monitor.slowdowns import Slowdown
 from elaswave.run.monitor.state import RunState
 
 if TYPE_CHECKING:  # it imports numpy
@@ -56,7 +57,7 @@ class Membership:
     worker_id: str
     pid: int | None
     joined_t: float  # wall seconds of its first event or view
-    joined_step: int  # last committed step when it joined
+    joined_step: int  # the step before its first one; if it never trained, the last committed step when it came
     left_t: float | None  # None while it is a member, or when the run ended with it
     left_step: int | None  # last committed step of the job when it went
     reason: str  # why it left, from its own or its node's events; empty if it stayed to the end
@@ -93,6 +94,7 @@ class History:
     writers: frozenset[str] = frozenset()  # ids of the workers whose own events are in this folder
     clocks: tuple[ClocksApplied, ...] = ()
     faults: tuple[RecordedFault, ...] = ()
+    slowdowns: Mapping[int, tuple[Slowdown, ...]] = field(default_factory=dict)  # by injected faults, by step
     deaths: tuple[Death, ...] = ()
     spans: tuple[Span, ...] = ()
     wrong: tuple[Wrong, ...] = ()
@@ -135,6 +137,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
     """
     facts: dict[type, list[Any]] = defaultdict(list)
     joins_and_leaves: dict[tuple[str, str], RawEvent] = {}  # by kind and worker, how it joined and left
+    slowdowns: dict[int, tuple[Slowdown, ...]] = {}
     run_event = {}
     ended_t = 0.0
     skipped = 0
@@ -145,7 +148,9 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         line = run.observe(event)
         ended_t = float(t)
         kind = str(event.get("kind"))
-        if kind == Kind.RUN:
+        if kind == Kind.STEP_COMMITTED:
+            slowdowns[run.step] = run.slowdowns
+        elif kind == Kind.RUN:
             run_event = run_event or event
         elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
             joins_and_leaves.setdefault((kind, str(event["worker_id"])), event)
@@ -185,6 +190,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
         writers=frozenset(worker_id for _, worker_id in joins_and_leaves),
         clocks=tuple(facts[ClocksApplied]),
         faults=tuple(facts[RecordedFault]),
+        slowdowns=slowdowns,
         deaths=tuple(facts[Death]),
         spans=tuple(sorted(facts[Span], key=lambda span: span.t0)),
         wrong=tuple(facts[Wrong]),
@@ -237,6 +243,7 @@ def _memberships(
     newest_steps = list(accumulate((commit.step for commit in commits), max))
     final_step = newest_steps[-1] if last_step is None and newest_steps else last_step
     finishers = {commit.worker_id for commit in commits if commit.step == final_step}  # their exit is no failure
+    steps_before = {commit.worker_id: commit.step - 1 for commit in reversed(commits)}
     death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
 
     def step_at(t: float) -> int:
@@ -256,7 +263,7 @@ def _memberships(
                 worker_id=worker_id,
                 pid=pid,
                 joined_t=joined_t,
-                joined_step=max(as_integer(start.get("step")) or 0, step_at(joined_t)),  # a newcomer's own step is 0
+                joined_step=steps_before.get(worker_id, step_at(joined_t)),
                 left_t=left_t,
                 left_step=None if left_t is None else step_at(left_t),
                 reason=reason,

@@ -79,7 +79,7 @@ def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     if rate:
         tiles.append(("Rate", rate, unit))
     if is_ongoing:
-        tiles.append(("Workers", f"{len(run.ranks)}", f"{counted(len(run.spare_pids), 'spare')} waiting"))
+        tiles.append(("Workers", f"{run.num_training}", f"{counted(run.num_spares, 'spare')} waiting"))
     if run.goodput is not None:
         tiles.append(("Goodput", percent(run.goodput), counted(len(run.mttrs_s), "failure")))
     return el("dl", *(markup.tile(*tile) for tile in tiles), class_="tiles")

@@ -70,10 +70,11 @@ class LiveRun(RunState):
     def _measure_completed(self, worker_id: str) -> list[MeasuredRecovery]:
         """Note a worker's commit, and measure and return the recoveries that are complete.
 
-        A recovery is complete once all survivors have committed a step, or `PATIENCE_STEPS` have passed.
+        A recovery is complete once all survivors that train have committed a step, or `PATIENCE_STEPS` have passed.
         """
+        others = {slot.worker_id for slot in self.rank_states.values() if slot.is_training} - {worker_id}
         for awaited in self.awaited_survivors.values():
-            awaited.discard(worker_id)
+            awaited &= others
         overdue = self.step > self._wait_until_step
         done = [epoch for epoch, awaited in self.awaited_survivors.items() if overdue or not awaited]
         if not done:

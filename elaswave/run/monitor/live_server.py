@@ -60,10 +60,10 @@ class RunPages:
             if path == "/":
                 return "text/html; charset=utf-8", live_page(self.name).encode()
             self._catch_up()
-            if path == "/metrics":
-                return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name)
-            now_t = self._clock.wall()
             over = is_over(self._run)
+            if path == "/metrics":
+                return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name, over=over)
+            now_t = self._clock.wall()
             if path == "/live":
                 return "text/html; charset=utf-8", live_part(self._run, now_t, over=over).encode()
             return "application/json", json.dumps(status(self._run, now_t, over=over)).encode()

@@ -19,6 +19,7 @@ class Point(NamedTuple):
     step: int
     epoch: int = 0
     tokens: int = 0
+    is_slowed: bool = False  # by an injected fault
 
 
 @dataclass(slots=True)
@@ -31,7 +32,10 @@ class Pace:
     _recent: deque[Point] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
     # steps at least `MARK_INTERVAL_S` apart
     _marks: deque[Point] = field(default_factory=lambda: deque(maxlen=MARKS_MAX))
-    _intervals_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    # between recent steps, apart for those that were slowed down
+    _intervals_s: dict[bool, deque[float]] = field(
+        default_factory=lambda: {is_slowed: deque(maxlen=USUAL_STEPS) for is_slowed in (False, True)}
+    )
     _newest: Point | None = None
     _first_t: float = 0.0
     _furthest: Point | None = None
@@ -47,9 +51,9 @@ class Pace:
         elif point.step <= furthest.step:
             return  # repeated after going back: the step that gets further accounts for the time
         elif point.epoch == furthest.epoch:
-            self._intervals_s.append((point.t - furthest.t) / (point.step - furthest.step))
+            self._intervals_s[point.is_slowed].append((point.t - furthest.t) / (point.step - furthest.step))
         else:
-            usual_s = median(self._intervals_s) if self._intervals_s else 0.0
+            usual_s = median(self._intervals_s[point.is_slowed] or self._intervals_s[not point.is_slowed] or [0.0])
             self._lost_s += max(0.0, point.t - furthest.t - (point.step - furthest.step) * usual_s)
         self._furthest = point
 

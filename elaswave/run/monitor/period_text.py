@@ -42,7 +42,7 @@ def _cells(period: Period, throughput: Throughput, unit: str) -> dict[str, str]:
         f"{unit}/s": NO_VALUE if period.rate is None else rate_number(period.rate),
         "of healthy": NO_VALUE if share is None else percent(share),
         "MHz": NO_VALUE if clocks is None else min_to_max((clocks.min_mhz, clocks.max_mhz)),
-        "gain": NO_VALUE if clocks is None or clocks.gain is None else f"{round(100 * clocks.gain):+d} %",
+        "modelled gain": NO_VALUE if clocks is None or clocks.gain is None else f"{round(100 * clocks.gain):+d} %",
         "cause": "; ".join(cause.text for cause in period.causes),
     }
 
@@ -57,7 +57,7 @@ def period_notes(throughput: Throughput, rows_max: int) -> list[str]:
     if any(clock.simulated for clock in clocks):
         notes.append("Clocks are simulated.")
     if any(clock.gain is not None for clock in clocks):
-        notes.append("Gain: rate over nominal clocks.")
+        notes.append("The gain in rate over nominal clocks is modelled.")
     if len(periods) > rows_max:
         notes.append(f"These are the first and the last of {len(periods):,} periods; report.json has all.")
     return notes

@@ -1,4 +1,4 @@
-"""Divides a run into periods in which workers, plan and stragglers stay the same, and measures the rate of each.
+"""Divides a run into periods in which workers, plan and slowdowns stay the same, and measures the rate of each.
 
 It needs only events that all engines and all releases write. Of a long run it gets the steps that were not folded,
 which include those around every change.
@@ -16,6 +16,7 @@ from elaswave.config.layers import Planner
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
 from elaswave.run.event_reading import as_integer
 from elaswave.run.monitor.history import History
+from elaswave.run.monitor.slowdowns import Slowdown
 from elaswave.run.monitor.steps import Rate
 from elaswave.run.shares import Share, moved_layers
 
@@ -30,6 +31,8 @@ class Change(StrEnum):
     ROLLBACK = "rollback"
     STRAGGLER = "straggler"
     NORMAL_SPEED = "normal speed"
+    FAULT = "fault"  # an injected one that slows the job down
+    END_OF_FAULT = "end of fault"
     MOVED_LAYERS = "moved layers"
     NEW_PLAN = "new plan"
 
@@ -44,7 +47,7 @@ class Cause:
 class PeriodClocks:
     min_mhz: int
     max_mhz: int
-    gain: float | None  # in rate over nominal clocks, 0.05 for 5 %; None if the events don't tell
+    gain: float | None  # modelled, in rate over nominal clocks: 0.05 for 5 %; None if the events don't tell
     simulated: bool
 
 
@@ -55,7 +58,8 @@ class Period:
     first_step: int
     last_step: int
     shares: tuple[Share, ...]  # one for each worker, in order of rank
-    slow_ranks: tuple[int, ...]
+    slow_ranks: tuple[int, ...]  # that were found to be stragglers
+    slowed_ranks: tuple[int, ...]  # by injected faults
     causes: tuple[Cause, ...]
     first_step_s: float | None  # from the commit before it; None for the first step of a run
     steps_per_s: float | None  # None if it has a single step
@@ -77,7 +81,7 @@ class Throughput:
 
     periods: tuple[Period, ...]
     rate: float | None  # over all periods, with the time that the changes have cost
-    healthy_rate: float | None  # with as many workers as at the start, and no straggler
+    healthy_rate: float | None  # with as many workers as at the start, no straggler, and no fault that slows it down
 
     def share_of_healthy(self, rate: float | None) -> float | None:
         return rate / self.healthy_rate if rate and self.healthy_rate else None
@@ -89,12 +93,14 @@ class _Setup:
 
     shares: Mapping[str, Share]
     slowdowns: Mapping[str, float]
+    injected: tuple[Slowdown, ...] = ()  # faults that slow the step down, whether or not that was found
 
 
 def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
     """Return a run's rate in each period between two changes, overall, and while healthy; `rates` are its steps'."""
     periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
-    healthy_rate = _healthy_rate(periods, rates, _detection_steps(history))
+    first_size = next((len(view.members) for view in history.views if view.members and not view.paused), 0)
+    healthy_rate = _healthy_rate(periods, rates, first_size, _detection_steps(history)) if periods else None
     return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate)
 
 
@@ -116,6 +122,7 @@ def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
             last_step=steps[-1],
             shares=_with_counts(setup.shares, whole_steps),
             slow_ranks=tuple(sorted(setup.shares[worker_id].rank for worker_id in setup.slowdowns)),
+            slowed_ranks=tuple(sorted({slowdown.rank for slowdown in setup.injected})),
             causes=_causes(
                 before, setup, history.dead_workers, setups.slowdowns.keys(), is_rollback=steps[0] in repeated_from
             ),
@@ -143,6 +150,7 @@ class _Setups:
         events = (*history.recovered, *history.slow, *history.replanned)
         self._pending = deque(sorted(events, key=lambda event: (_in_force_from(event), event.t)))
         self._members = {view.epoch: {rank: worker for rank, worker, _ in view.members} for view in history.views}
+        self._injected = history.slowdowns
         self._shares: dict[str, Share] = {}
         self.slowdowns: dict[str, float] = {}  # also of workers that have gone
         # A worker that joins later is a member while it still replays, so it counts only from its first commit. Workers
@@ -162,7 +170,8 @@ class _Setups:
             for rank, worker_id in sorted(members.items())
             if worker_id not in self._catching_up
         }
-        return _Setup(shares, {worker: self.slowdowns[worker] for worker in shares if worker in self.slowdowns})
+        slowdowns = {worker: self.slowdowns[worker] for worker in shares if worker in self.slowdowns}
+        return _Setup(shares, slowdowns, self._injected.get(commits[0].step, ()))
 
     def _apply(self, event: Recovered | Slow | Replanned) -> None:
         """Update the workers' shares of a step, or their slowdowns, after a recovery, new plan or straggler."""
@@ -213,9 +222,9 @@ def _causes(
 ) -> tuple[Cause, ...]:
     """Return why a period's setup differs from the one before; `dead` and `slow` are ids of workers."""
     if is_rollback:
-        return (Cause(Change.ROLLBACK, "repeated after a rollback"),)
+        return Cause(Change.ROLLBACK, "repeated after a rollback"), *_fault_causes((), after.injected)
     if before is None:
-        return (Cause(Change.START, "start"),)
+        return Cause(Change.START, "start"), *_fault_causes((), after.injected)
     gone = before.shares.keys() - after.shares.keys()
     slowed = {worker for worker, _ in after.slowdowns.items() - before.slowdowns.items()}
     factor = max((after.slowdowns[worker] for worker in slowed), default=1.0)
@@ -233,9 +242,26 @@ def _causes(
         for kind, workers, verb in changes
         if workers
     ]
+    gone_ranks = {shares[worker].rank for worker in gone}  # of these it goes without saying that a fault has ended
+    earlier = [
+        slowdown for slowdown in before.injected if slowdown.rank not in gone_ranks or slowdown in after.injected
+    ]
+    causes += _fault_causes(earlier, after.injected)
     if moved := moved_layers([*before.shares.values()], [*after.shares.values()]):
         causes.append(Cause(Change.MOVED_LAYERS, f"{numbered('layer', moved)} moved"))
     return tuple(causes) or (Cause(Change.NEW_PLAN, "new plan"),)
+
+
+def _fault_causes(before: Sequence[Slowdown], after: Sequence[Slowdown]) -> Iterator[Cause]:
+    """Yield the injected slowdowns that have ended between two periods, and then those that have begun."""
+    changes = (
+        (Change.END_OF_FAULT, "no longer ", set(before) - set(after)),
+        (Change.FAULT, "", set(after) - set(before)),
+    )
+    for kind, prefix, slowdowns in changes:
+        for text in sorted({slowdown.text for slowdown in slowdowns}):
+            ranks = sorted(slowdown.rank for slowdown in slowdowns if slowdown.text == text)
+            yield Cause(kind, f"{numbered('rank', ranks)} {prefix}{text}")
 
 
 def _clocks(steps: Sequence[Sequence[Commit]], *, is_simulated: bool) -> PeriodClocks | None:
@@ -264,22 +290,29 @@ def _detection_steps(history: History) -> int:
     return every * (reports + 1)
 
 
-def _healthy_rate(periods: Sequence[Period], rates: Sequence[Rate], detection_steps: int) -> float | None:
-    """Return the rate with as many workers as at the start and no straggler, or None if no step shows it.
+def _healthy_rate(
+    periods: Sequence[Period], rates: Sequence[Rate], first_size: int, detection_steps: int
+) -> float | None:
+    """Return the rate with as many workers as at the start and nothing slowed down, or None if no step shows it.
 
-    It is the baseline for the other periods. A straggler may slow the job for `detection_steps` before it is found.
+    It is the baseline for the other periods. `first_size` is the number of workers before any failure, 0 if unknown.
+    A straggler may slow the job for `detection_steps` before it is found.
     """
+    size = max(first_size, len(periods[0].shares))
+
+    def is_whole(period: Period) -> bool:
+        return len(period.shares) == size and not (period.slow_ranks or period.slowed_ranks)
+
     healthy = []
     for period, following in zip_longest(periods, periods[1:]):
         hides_straggler = following and any(cause.kind is Change.STRAGGLER for cause in following.causes)
         is_median_spoiled = hides_straggler and period.num_steps <= 2 * detection_steps
-        is_complete = len(period.shares) == len(periods[0].shares)
-        if period.rate and is_complete and not period.slow_ranks and not is_median_spoiled:
+        if period.rate and is_whole(period) and not is_median_spoiled:
             healthy.append(period)
     if healthy:
         return next((period for period in healthy if period.num_steps >= HEALTHY_STEPS_MIN), healthy[0]).rate
     before_straggler = [rate.per_s for rate in rates if rate.step <= periods[0].last_step - detection_steps]
-    return median(before_straggler) if before_straggler else None
+    return median(before_straggler) if before_straggler and is_whole(periods[0]) else None
 
 
 def _overall_rate(periods: Sequence[Period]) -> float | None:

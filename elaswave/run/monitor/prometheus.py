@@ -10,8 +10,11 @@ from elaswave.run.monitor.live_run import LiveRun
 MTTR_BOUNDS_S = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0)
 
 
-def metrics_text(run: LiveRun, name: str) -> bytes:
-    """Return all metrics in Prometheus' text format, labelled with the run's name. Needs `prometheus-client`."""
+def metrics_text(run: LiveRun, name: str, *, over: bool = False) -> bytes:
+    """Return all metrics in Prometheus' text format, labelled with the run's name. Needs `prometheus-client`.
+
+    `over` says that none of the run's processes is left.
+    """
     try:
         from prometheus_client import CollectorRegistry, generate_latest
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
@@ -20,7 +23,7 @@ def metrics_text(run: LiveRun, name: str) -> bytes:
 
     class Collector:
         def collect(self) -> Iterable[Metric]:
-            for gauge, about, value in _gauges(run):
+            for gauge, about, value in _gauges(run, over=over):
                 if value is not None:
                     family = GaugeMetricFamily(f"elaswave_{gauge}", about, labels=["run"])
                     family.add_metric([name], value)
@@ -47,17 +50,17 @@ def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
     ]
 
 
-def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
+def _gauges(run: LiveRun, *, over: bool) -> list[tuple[str, str, float | None]]:
     """Return the name, help text and present value of each gauge; the value is None if it isn't known."""
     copied = sum(run.rank_states[rank].copied_bytes for rank in run.ranks)
     most = max((slot.device_bytes for slot in run.members if slot.device), default=None)
     totals = [slot.device_total for slot in run.members if slot.device_total]
     busy = [slot.device_busy for slot in run.members if slot.device_busy is not None]
     return [
-        ("members", "Workers in the newest view.", len(run.ranks)),
+        ("members", "Workers of the newest view that train.", run.num_training),
         ("view_epoch", "Number of the newest view.", run.epoch),
         ("paused", "1 while the job waits for workers.", float(run.is_waiting)),
-        ("spares", "Spares that are ready.", len(run.spare_pids)),
+        ("spares", "Spares that are ready.", 0 if over else run.num_spares),
         ("loss", "Loss of the newest step.", run.loss),
         ("tokens_per_second", "Tokens per second over the last steps.", run.tokens_per_s),
         ("steps_per_second", "Steps per second over the last seconds.", run.pace.steps_per_s),

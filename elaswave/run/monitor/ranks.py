@@ -21,6 +21,7 @@ class RankState:
     started_ticks: int = 0  # start time of the process; 0: unknown
     node_id: str = ""
     is_member: bool = False  # the worker is in the newest view
+    is_joining: bool = False  # it has come to a running job, and has not committed a step yet
     step: int = 0  # last committed step, at `committed_t`; 0 before its first
     committed_t: float | None = None
     step_s: float | None = None
@@ -38,3 +39,7 @@ class RankState:
     is_faulty: bool = False  # its worker was left out for wrong results
     phase: str = ""  # of the current recovery; empty if there is none
     remark: str = ""  # the last message about the rank
+
+    @property
+    def is_training(self) -> bool:
+        return self.is_member and not self.is_joining

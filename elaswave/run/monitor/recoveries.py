@@ -2,9 +2,10 @@
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, pairwise
 from statistics import median
+from typing import NamedTuple
 
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
@@ -13,8 +14,11 @@ from elaswave.run.events import FOR_STRAGGLER, PHASES, Phase
 from elaswave.run.monitor.history import History, Membership, RecordedFault
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
+SEARCHED_STEPS = 1000  # they are looked for among so many steps
 NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
 MINORITY_LEASES = 7.5  # a minority waits this much longer before it continues
+HARMLESS_FAULTS = frozenset(("slow", "hog", "hold", "flip", "wrong", "reset", "clock", "term"))
+"""Kinds of faults that end no process. If a worker is lost later on, as for a long `hold`, its node tells when."""
 _NEVER = float("inf")
 Commits = Mapping[str, Sequence[Commit]]  # by worker
 Phases = Mapping[str, Sequence[Span]]  # by worker
@@ -79,6 +83,14 @@ class MeasuredRecovery:
         return None if self.mttr_s is None or self.stall_s is None else self.mttr_s - self.stall_s
 
 
+class _Failure(NamedTuple):
+    """When and why a worker was lost; see `MeasuredRecovery.fault_time_source`."""
+
+    t: float
+    source: str
+    cause: str
+
+
 def changes(history: History) -> tuple[PlannedChange, ...]:
     """Return the planned changes of membership: those after the first view in which no worker was lost."""
     commits_of = _by_worker(history.commits)
@@ -95,7 +107,7 @@ def changes(history: History) -> tuple[PlannedChange, ...]:
                 step=max(report.step for report in members),
                 cause=(view.reason if view else "") or members[0].cause,
                 members=len(view.members) if view else len(group),
-                stall_s=_stall_s(members, commits_of),
+                stall_s=_stall_s(history, members, commits_of),
                 bytes_moved=sum(report.bytes_moved for report in group),
                 plan=next((report.plan for report in members if report.plan), ""),
             )
@@ -122,7 +134,7 @@ def healings(history: History) -> tuple[Healing, ...]:
                 step=group[0].step,
                 cause=group[0].cause,
                 found=tuple(sorted({f"rank {note.rank}: {note.text}" for note in notes})),
-                stall_s=_stall_s(group, commits_of),
+                stall_s=_stall_s(history, group, commits_of),
                 recomputed=sum(report.recomputed for report in group),
                 recomputed_share=max(report.recomputed_share for report in group),
                 bytes_moved=sum(report.bytes_moved for report in group),
@@ -131,7 +143,7 @@ def healings(history: History) -> tuple[Healing, ...]:
     return tuple(result)
 
 
-def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
+def _stall_s(history: History, members: Sequence[Recovered], commits_of: Commits) -> float | None:
     """Return the longest interruption of one of these members, in seconds; None if it is unknown.
 
     That is the time between the member's commits around the recovery, minus a healthy step.
@@ -140,7 +152,7 @@ def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
     for report in members:
         commits = commits_of.get(report.worker_id, ())
         index = bisect_right(commits, report.t, key=lambda commit: commit.t)
-        step_s = _healthy_step_s(commits, report.t)
+        step_s = _healthy_step_s(history, commits, report.t)
         if 0 < index < len(commits) and step_s is not None:
             gaps.append(max(0.0, commits[index].t - commits[index - 1].t - step_s))
     return max(gaps, default=None)
@@ -179,12 +191,16 @@ def _by_worker(commits: Iterable[Commit]) -> dict[str, list[Commit]]:
     return by_worker
 
 
-def _healthy_step_s(commits: Sequence[Commit], before_t: float) -> float | None:
-    """Return the median duration of a worker's last healthy steps before a time, without the first step of a view."""
+def _healthy_step_s(history: History, commits: Sequence[Commit], before_t: float) -> float | None:
+    """Return the median duration of a worker's last healthy steps before a time.
+
+    The first step of a view isn't healthy, nor is one that an injected fault has slowed down.
+    """
     seconds: list[float] = []
-    for index in range(bisect_left(commits, before_t, key=lambda commit: commit.t) - 1, 0, -1):
+    for index in range(bisect_left(commits, before_t, key=lambda commit: commit.t) - 1, 0, -1)[:SEARCHED_STEPS]:
         commit = commits[index]
-        if commit.step_s is not None and commits[index - 1].epoch == commit.epoch:
+        is_healthy = commits[index - 1].epoch == commit.epoch and not history.slowdowns.get(commit.step)
+        if commit.step_s is not None and is_healthy:
             seconds.append(commit.step_s)
             if len(seconds) == HEALTHY_STEPS:
                 break
@@ -219,29 +235,32 @@ def _recovery(
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
     failure_reports = [report for report in group if report.lost]
     survivors = [report for report in failure_reports if _was_member(history, report)] or failure_reports
-    phases = {report.worker_id: phases_of.get(report.worker_id, ()) for report in survivors}
-    fault_t, source = _fault_time(history, lost_ranks, lost, survivors, phases)
+    phases = {report.worker_id: phases_of.get(report.worker_id, ()) for report in group}
+    failures = _failures(history, lost_ranks, lost, until_t=min(report.t for report in survivors))
+    fault_t, source, _ = min(failures) if failures else _first_phase(survivors, phases)
+    cause = ", ".join(sorted({failure.cause for failure in failures} - {""}))
     next_t = {
-        report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in survivors
+        report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in group
     }
-    dead = history.dead_workers
-    # A survivor that died before its next commit can't be the slowest.
-    awaited = [
-        report for report in survivors if next_t[report.worker_id] < _NEVER or report.worker_id not in dead
-    ] or survivors
-    slowest = max(awaited, key=lambda report: next_t[report.worker_id])
+    # A worker that died before its next commit can't be the slowest. Nor can a new one, which may still catch up
+    # while the others train, unless no other is left.
+    alive = [
+        report for report in group if next_t[report.worker_id] < _NEVER or report.worker_id not in history.dead_workers
+    ]
+    trained = [report for report in alive if _has_trained(commits_of.get(report.worker_id, ()), report)]
+    slowest = max(trained or alive or survivors, key=lambda report: next_t[report.worker_id])
     end_t = next_t[slowest.worker_id]
     committed_t = None if end_t == _NEVER else end_t
     phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
-    step_s = _healthy_step_s(commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
+    step_s = _healthy_step_s(history, commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
     start = bisect_right(history.recovered, slowest.t, key=lambda report: report.t)
     stop = bisect_left(history.recovered, end_t, key=lambda report: report.t)
     later = [report.epoch for report in history.recovered[start:stop] if report.lost and report.epoch > epoch]
     return MeasuredRecovery(
         epoch=epoch,
         step=min(report.step for report in survivors),
-        cause=_cause(history, failure_reports, lost_ranks, lost),
+        cause=cause or next((report.cause for report in failure_reports if report.cause), "lost"),
         lost_ranks=lost_ranks,
         lost_workers=tuple(member.worker_id for member in lost),
         fault_t=fault_t,
@@ -272,67 +291,83 @@ def _lost_workers(history: History, epoch: int) -> tuple[Membership, ...]:
     return tuple(member for member in history.members if member.lost and member.worker_id in gone)
 
 
-def _fault_time(
-    history: History,
-    lost_ranks: Sequence[int],
-    lost: Sequence[Membership],
-    survivors: Sequence[Recovered],
-    phases: Phases,
-) -> tuple[float | None, str]:
-    """Return the best known time of a failure, and its source; see `MeasuredRecovery.fault_time_source`."""
-    until_t = min(report.t for report in survivors)
-    if faults := _faults(history, lost_ranks, lost, until_t):
-        return min(fault.t for fault in faults), "fault"
-    workers = {member.worker_id for member in lost}
-    if (silent_t := _silence_start_t(history, workers)) is not None:
-        return silent_t, "silence"
-    if deaths := [death for death in history.deaths if death.worker_id in workers and death.t <= until_t]:
-        first = min(deaths, key=lambda death: death.t - death.silent_s)
-        return first.t - first.silent_s, "silence" if first.silent_s else "death"
-    epochs = {report.epoch for report in survivors}
-    starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
-    return (min(starts), "phase") if starts else (None, "unknown")
+def _failures(
+    history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], *, until_t: float
+) -> list[_Failure]:
+    """Return when and why each worker was lost, as far as events before the end of the recovery, `until_t`, tell.
+
+    Without the workers' memberships, only injected faults are found, by rank.
+    """
+    if lost:
+        failures = [_failure_of(history, member, until_t) for member in lost]
+    else:
+        failures = [_fatal_fault(history.faults, rank, None, until_t, until_t) for rank in lost_ranks]
+    return [failure for failure in failures if failure is not None]
 
 
-def _silence_start_t(history: History, workers: set[str]) -> float | None:
-    """Estimate when the node of these workers fell silent; None if no view has left them out for that.
+def _failure_of(history: History, member: Membership, until_t: float) -> _Failure | None:
+    """Return when and why a worker was lost: from an injected fault, its node's silence, or its node's evidence."""
+    lost_t = min(until_t, member.left_t or until_t)
+    if injected := _fatal_fault(history.faults, member.rank, member.pid, lost_t, until_t):
+        return injected
+    if (silent_t := _silence_start_t(history, member.worker_id)) is not None:
+        return _Failure(silent_t, "silence", CUT_OFF)
+    death = next((death for death in history.deaths if death.worker_id == member.worker_id), None)
+    if death is None or death.t > until_t:
+        return None
+    return _Failure(death.t - death.silent_s, "silence" if death.silent_s else "death", death.evidence)
 
-    Nothing records when a host was cut off or lost power, so the estimate is the last commit before that view. If that
-    commit is long ago, the script did something else meanwhile, such as an evaluation: then the longest time that the
-    control plane takes to notice counts.
+
+def _fatal_fault(
+    faults: Sequence[RecordedFault], rank: int, pid: int | None, lost_t: float, until_t: float
+) -> _Failure | None:
+    """Return the injected fault that has cost a worker: the last one that hit it, unless that was harmless or undone.
+
+    The worker counts as lost from `lost_t` on. Faults after `until_t` are ignored.
+    """
+    fatal = None
+    for fault in faults[: bisect_right(faults, until_t, key=lambda fault: fault.t)]:
+        is_victim = fault.rank == rank and (None in (pid, fault.pid) or fault.pid == pid)
+        healed = fault.more.get("what")
+        if healed == "term" and is_victim:  # the notice has run out, and ends in SIGKILL
+            fatal = replace(fault, what="term")
+        elif fault.what == "heal":
+            # the `heal` events of earlier releases name no victim
+            if fatal and fatal.what == healed and fault.t < lost_t and (is_victim or fault.rank is None):
+                fatal = None
+        elif is_victim and fault.what not in HARMLESS_FAULTS:
+            fatal = fault
+    return fatal and _Failure(fatal.t, "fault", f"{fatal.what} in {fatal.phase}" if fatal.phase else fatal.what)
+
+
+def _silence_start_t(history: History, worker_id: str) -> float | None:
+    """Estimate when a worker's node fell silent; None if no view has left the worker out for that.
+
+    Nothing records when a host lost its network or its power, so the estimate is the last commit or injected cut before
+    that view. If that is long ago, the script did something else meanwhile, such as an evaluation: then the longest
+    time that the control plane takes to notice counts.
     """
     for before, view in pairwise(history.views):
-        if CUT_OFF in view.reason and workers & (before.worker_ids() - view.worker_ids()):
+        if CUT_OFF in view.reason and worker_id in before.worker_ids() - view.worker_ids():
             lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
-            committed_t = [commit.t for commit in history.commits if commit.t < view.t]
+            index = bisect_left(history.commits, view.t, key=lambda commit: commit.t)
+            cuts = [fault for fault in history.faults if fault.what == "cut" and fault.t < view.t]
+            times = [event.t for event in (*history.commits[index - 1 : index], *cuts)]
             is_minority = 2 * len(before.worker_ids() & view.worker_ids()) < len(before.members)
-            return max([view.t - (NOTICED_LEASES + MINORITY_LEASES * is_minority) * lease_s, *committed_t])
+            return max([view.t - (NOTICED_LEASES + MINORITY_LEASES * is_minority) * lease_s, *times])
     return None
 
 
-def _faults(
-    history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float
-) -> list[RecordedFault]:
-    """Return the injected faults that hit the lost workers; matched by rank alone if their pids are unknown."""
-    pids = {member.pid for member in lost if member.pid is not None}
-    return [
-        fault
-        for fault in history.faults
-        if fault.what != "wrong"  # injected corruption costs no worker until it is found
-        if fault.t <= until and fault.rank in lost_ranks and (not pids or fault.pid is None or fault.pid in pids)
-    ]
+def _first_phase(survivors: Sequence[Recovered], phases: Phases) -> tuple[float | None, str, str]:
+    """Return when the first survivor began to recover, in the form of a `_Failure` of which nothing else is known."""
+    epochs = {report.epoch for report in survivors}
+    starts = [span.t0 for report in survivors for span in phases[report.worker_id] if span.epoch in epochs]
+    return (min(starts), "phase", "") if starts else (None, "unknown", "")
 
 
-def _cause(
-    history: History, reports: Sequence[Recovered], lost_ranks: Sequence[int], lost: Sequence[Membership]
-) -> str:
-    """Say why workers were lost: from the injected faults, or else the nodes' evidence, or else the `reports`."""
-    faults = _faults(history, lost_ranks, lost, min(report.t for report in reports))
-    if faults:
-        return ", ".join(sorted({f"{fault.what} in {fault.phase}" if fault.phase else fault.what for fault in faults}))
-    workers = {member.worker_id for member in lost}
-    evidence = sorted({death.evidence for death in history.deaths if death.worker_id in workers and death.evidence})
-    return ", ".join(evidence) or next((report.cause for report in reports if report.cause), "lost")
+def _has_trained(commits: Sequence[Commit], report: Recovered) -> bool:
+    """Return whether a worker with these commits had committed a step before its recovery `report`."""
+    return bool(commits) and commits[0].t <= report.t
 
 
 def _next_commit_t(commits: Sequence[Commit], report: Recovered, fault_t: float | None) -> float:

@@ -10,13 +10,14 @@ from statistics import median
 
 from elaswave.base.formatting import counted, time_left
 from elaswave.config import ENDLESS
-from elaswave.run.event_fields import HeldOut, Replanned, Waiting
+from elaswave.run.event_fields import FaultInjected, HeldOut, Replanned, Waiting
 from elaswave.run.event_reading import RawEvent, as_mapping, is_time, read
 from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind, phase_title
 from elaswave.run.monitor.held_out import held_out_line
 from elaswave.run.monitor.pace import USUAL_STEPS, Pace, Point, downsample
 from elaswave.run.monitor.ranks import Agent, RankState
 from elaswave.run.monitor.script_run import ScriptRun
+from elaswave.run.monitor.slowdowns import InjectedSlowdowns, Slowdown
 from elaswave.run.script_events import ScriptEnd, ScriptResumed, ScriptStarted, ScriptStep, ScriptStopped
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
@@ -70,6 +71,7 @@ class Line:
     t: float
     text: str
     tone: Tone = Tone.CALM
+    is_progress: bool = False  # it only tells the newest step
 
     def __str__(self) -> str:
         return f"[{time.strftime('%H:%M:%S', time.localtime(self.t))}] {self.text}"
@@ -93,7 +95,7 @@ class RunState:
     rank_states: dict[int, RankState] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
     agents: dict[str, Agent] = field(default_factory=dict)  # by node id
     primary_node_id: str = ""  # the primary's node, which has published the newest view
-    spare_pids: set[int] = field(default_factory=set)  # process ids of waiting spares
+    slowdowns: tuple[Slowdown, ...] = ()  # of the newest step, by injected faults
     lost_servers: set[str] = field(default_factory=set)  # URLs of generation servers
     awaits_server: bool = False  # all of them are lost
     event_counts: Counter[str] = field(default_factory=Counter)  # number of events of each kind
@@ -111,6 +113,8 @@ class RunState:
     doubtful_from: int | None = None  # the first step that may be wrong
     trace: dict[str, float] = field(default_factory=dict)  # results on a trace of spot capacity, see `Ended`
     script: ScriptRun | None = None  # if it is of an unedited script that keeps its processes
+    _spare_nodes: dict[str, str] = field(default_factory=dict)  # node id of each ready spare, by its worker id
+    _injected: InjectedSlowdowns = field(default_factory=InjectedSlowdowns)
     _wait_step: int | None = None  # after which the survivors have begun a wait that has not ended
     _wait_began_t: float = 0.0
     _missed_faults: tuple[str, ...] = ()
@@ -153,8 +157,8 @@ class RunState:
         if text_and_tone is None:
             return None
         text, tone = text_and_tone
-        line = Line(t=float(t), text=text, tone=tone)
-        if kind != Kind.STEP_COMMITTED:
+        line = Line(t=float(t), text=text, tone=tone, is_progress=kind == Kind.STEP_COMMITTED and tone is Tone.CALM)
+        if not line.is_progress:
             self.lines.append(line)
         return line
 
@@ -228,7 +232,7 @@ class RunState:
     def summary(self) -> str:
         """Return the line of progress: step, loss, rate, time left and workers, as far as they are known."""
         loss = "" if self.loss is None else f"loss {self.loss:.4f}"
-        workers = counted(self.num_workers, "worker") if self.num_workers else ""
+        workers = counted(self.num_workers - self._num_joining, "worker") if self.num_workers else ""
         return "  ".join(filter(None, (self.step_text(), loss, self.pace.rate_text(), self.time_left_text(), workers)))
 
     def step_text(self) -> str:
@@ -273,6 +277,21 @@ class RunState:
     @property
     def members(self) -> list[RankState]:
         return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
+
+    @property
+    def num_training(self) -> int:
+        """The number of members that train: a new worker counts from its first step."""
+        return len(self.ranks) - self._num_joining
+
+    @property
+    def _num_joining(self) -> int:
+        return sum(slot.is_member and slot.is_joining for slot in self.rank_states.values())
+
+    @property
+    def num_spares(self) -> int:
+        """The number of ready spares on nodes that have a member. Nobody records the end of a dead node's spares."""
+        nodes = {"", *(slot.node_id for slot in self.members)}  # events of earlier releases name no node
+        return sum(node_id in nodes for node_id in self._spare_nodes.values())
 
     def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
         """Return what the worker of a rank is doing, in words; "free" means that no worker holds the rank.
@@ -363,8 +382,9 @@ class RunState:
         return text, Tone.BAD if has_unexplained_end or (self.paused and not has_stopped) else Tone.DETAIL
 
     def _on_step_committed(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note a worker's commit; a step's first one updates loss, rates and curves. Return a line of progress if due.
+        """Note a worker's commit; a step's first one updates loss, rates and curves.
 
+        It returns a line for a new worker's first commit, and otherwise a line of progress if one is due.
         Commits that a rollback has voided are ignored.
         """
         step = int(event["step"])
@@ -380,16 +400,25 @@ class RunState:
             self.total_steps = int(event.get("last") or self.total_steps)
             self.loss = None if event.get("loss") is None else float(event["loss"])
             self.loop = int(event.get("loop") or self.loop)
-            self.pace.note_step(Point(t, step, int(event.get("epoch", 0)), int(event.get("tokens") or 0)))
+            self.slowdowns = self._injected.end_step(step, self.rank_states)
+            tokens = int(event.get("tokens") or 0)
+            self.pace.note_step(Point(t, step, int(event.get("epoch", 0)), tokens, is_slowed=bool(self.slowdowns)))
             if not self._newest_epoch:  # inside a worker there are no views
                 self.epoch = int(event.get("epoch", 0))
             if self.loss is not None:
                 self.losses = _appended(self.losses, (float(step), self.loss))
             if (rate := self.pace.recent_rate) is not None:
                 self.rates = _appended(self.rates, (float(step), rate))
-        if isinstance(event.get("rank"), int):
-            self._worker_committed(self._rank_state(event["rank"]), event)
         is_last = step == self.total_steps and self.loop == 1
+        if isinstance(event.get("rank"), int):
+            slot = self._rank_state(event["rank"])
+            has_joined = slot.is_joining and slot.worker_id == event.get("worker_id")
+            self._worker_committed(slot, event)
+            if has_joined:
+                slot.is_joining = False
+                slot.remark = f"joined after step {step - 1}"
+                if not (is_new and is_last):
+                    return f"rank {slot.rank} {slot.remark} (pid {slot.pid})", Tone.GOOD
         if not is_new or not (is_last or t - self._last_line_t >= STEP_LINE_INTERVAL_S):
             return None
         self._last_line_t = t
@@ -445,19 +474,15 @@ class RunState:
         if event["name"] in PHASES:
             self._rank_state(event["rank"]).phase = str(event["name"])
 
-    def _on_joined(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note which process holds a rank, and return a message if it has joined after the first step."""
+    def _on_joined(self, event: RawEvent) -> None:
+        """Note which process holds a rank. A new worker has no state yet, so its first commit gets the message."""
         if self.script is not None:  # it has become elastic after steps of its own
             self.script = None
             self._forget_steps()
         slot = self._rank_state_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
         slot.node_id = str(event.get("node_id", ""))
         slot.started_ticks = int(event.get("started_ticks", 0))
-        if not self.step:  # the line about the first view covers them
-            return None
-        slot.remark = f"joined after step {self.step}"
-        step = max(self.step, int(event.get("step") or 0))  # a newcomer has not committed any step yet
-        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
+        slot.is_joining = self.step > 0  # the line about the first view covers the others
 
     def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note a worker's planned leave, whose reason decides the run's status, and return a message if one is due."""
@@ -474,8 +499,7 @@ class RunState:
         return f"rank {event['rank']} left after step {event.get('step', self.step)}: {event['reason']}", Tone.DETAIL
 
     def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note that a worker or spare has died, and return a message the first time, unless the run has finished."""
-        self.spare_pids.discard(event.get("pid", 0))
+        """Note that a worker has died, and return a message the first time, unless the run has finished."""
         rank = event.get("rank")
         evidence = event.get("evidence", "")
         if rank is not None and not self._rank_state(rank).is_faulty:
@@ -486,12 +510,13 @@ class RunState:
         return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
 
     def _on_spare(self, event: RawEvent) -> tuple[str, Tone] | None:
-        """Note that a spare worker is ready, or has been activated; return a message for the latter."""
+        """Note that a spare worker is ready, and return a message when it has been activated or has ended."""
+        worker_id = str(event.get("worker_id"))
         if event["what"] == "ready":
-            self.spare_pids.add(int(event["pid"]))
+            self._spare_nodes[worker_id] = str(event.get("node_id", ""))
             return None
-        self.spare_pids.discard(int(event["pid"]))
-        return f"spare activated (pid {event['pid']})", Tone.DETAIL
+        self._spare_nodes.pop(worker_id, None)
+        return None if self.finished else (f"spare {event['what']} (pid {event['pid']})", Tone.DETAIL)
 
     def _on_waiting(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Note that the survivors begin or end a wait for replacements, and return its message.
@@ -510,6 +535,7 @@ class RunState:
 
     def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
         """Return the message for an injected fault or its end. Injected corruption is noted until it is found."""
+        self._injected.note_fault(read(FaultInjected, event))
         more = as_mapping(event.get("more"))
         rank = event.get("target_rank")
         where = f" in {event['phase']}" if event.get("phase") else ""

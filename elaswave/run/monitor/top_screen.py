@@ -31,7 +31,7 @@ COLUMNS = (
     "last news",
 )
 LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
-OMITTED_FIRST = ("device", "clock", "stage", "step time", "layers", "micro-batches")  # on a narrow screen
+OMITTED_FIRST = ("device", "stage", "step time", "layers", "micro-batches", "clock")  # on a narrow screen
 NO_VALUE = "-"  # a column that has nothing else is omitted
 NEWS_WIDTH = 16  # minimum width of the last column
 
@@ -61,9 +61,9 @@ def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120,
 
 def _facts(run: LiveRun, over: bool) -> list[str]:
     """Return the short facts for the line below the progress bar; no counts of workers if the run is `over`."""
-    facts = [] if over else [f"workers {len(run.ranks)}"]
+    facts = [] if over else [f"workers {run.num_training}"]
     if not over and run.script is None:
-        facts.append(f"spares waiting {len(run.spare_pids)}")
+        facts.append(f"spares waiting {run.num_spares}")
     if run.step_s is not None:
         facts.append(f"a step takes {duration(run.step_s)}")
     if run.goodput is not None:

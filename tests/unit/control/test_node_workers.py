@@ -351,10 +351,14 @@ def test_the_node_says_which_of_its_workers_waits(node: Node):
 def test_the_record_names_the_processes_of_spares_and_of_the_dead(node: Node):
     node.join("s", spare=True)
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
-    spare = {"worker_id": "s", "pid": ord("s")}
+    node.join("t", spare=True)
+    node.workers.death_sign(node.now, "t", Evidence.EXIT)
+    spare, dead_spare = ({"worker_id": name, "pid": ord(name)} for name in "st")
     assert node.recorded(Spare) == [
         {**spare, "what": "ready", "local_rank": None},
         {**spare, "what": "activated", "local_rank": 1},
+        {**dead_spare, "what": "ready", "local_rank": None},
+        {**dead_spare, "what": "ended"},
     ]
     assert node.recorded(Death) == [{"worker_id": "b", "rank": 1, "pid": ord("b"), "evidence": Evidence.EXIT}]
 

@@ -200,7 +200,7 @@ def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> Non
     one.observe([])
     os.waitid(os.P_PID, sleeper, os.WCONTINUED)
     assert one.done
-    assert [event["what"] for event in memory.events] == ["stop", "heal"]
+    assert [(event["what"], event["target_pid"]) for event in memory.events] == [("stop", sleeper), ("heal", sleeper)]
 
 
 def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) -> None:

@@ -48,6 +48,15 @@ def test_clocks_have_a_column_where_the_job_sets_any():
     assert "1100 MHz" in shown.file.getvalue()
 
 
+def test_clocks_stay_on_a_narrow_screen():
+    run = MadeUpRun(steps=20, kills=KILLS)
+    seen, shown = run_of(run, run.now - 0.01), Console(file=io.StringIO(), width=80)
+    for slot in seen.rank_states.values():
+        slot.stage, slot.layers, slot.mhz = 1, ((4, 8),), 1100
+    shown.print(screen(seen, "run", run.now, 24, 80))
+    assert shown.file.getvalue().count("1100 MHz") == 3
+
+
 def test_a_rank_in_trouble_is_pointed_out():
     run = MadeUpRun(steps=20)
     seen = run_of(run, run.now - 0.01)

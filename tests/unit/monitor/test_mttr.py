@@ -1,7 +1,7 @@
 """MTTR is a sum of spans, from the fault to the slowest survivor's next committed step."""
 
 import pytest
-from support.events import DETECT_GAP_S, PHASES_S, STEP_S, Kill, MadeUpRun
+from support.events import DETECT_GAP_S, NO_PIDS, PHASES_S, START_T, STEP_S, Kill, MadeUpRun
 
 from elaswave.control.detector import Timeouts
 from elaswave.run.monitor.history import build_history
@@ -81,6 +81,27 @@ def test_a_fault_of_another_worker_or_an_earlier_holder_is_not_taken():
     first, second = recoveries(build_history(run.events))
     assert (first.fault_time_source, second.fault_time_source) == ("fault", "death")
     assert second.fault_t > first.committed_t
+
+
+def test_a_stop_that_was_undone_is_not_taken_also_if_its_end_names_no_victim():
+    run = MadeUpRun(kills=[Kill(rank=2, step=8, fault_event=False)])
+    run.emit("fault", t=START_T + 0.2, what="stop", target_rank=2, target_pid=NO_PIDS + 2, step=3, more={"for_s": 0.1})
+    run.emit("fault", t=START_T + 0.3, what="heal", step=3, more={"what": "stop", "for_s": 0.1})
+    assert only(run).fault_time_source == "death"
+
+
+def test_steps_under_an_injected_slowdown_are_not_the_usual_ones():
+    run = MadeUpRun(kills=[Kill(rank=2, step=12)])
+    run.emit("fault", t=START_T + 0.35, what="slow", target_rank=2, target_pid=NO_PIDS + 2, step=4, more={})
+    for event in run.events:
+        if event["kind"] == "step_committed" and event["step"] >= 4:
+            event["step_s"] *= 3
+    assert only(run).usual_step_s == pytest.approx(STEP_S)
+
+
+def test_a_new_worker_ends_the_recovery_if_the_last_survivor_dies_in_it():
+    run = MadeUpRun(workers=2, kills=[Kill(rank=1, step=5, replaced_at=8), Kill(rank=0, step=8)])
+    assert [recovery.mttr_s is not None for recovery in recoveries(build_history(run.events))] == [True, True]
 
 
 def test_a_join_is_a_change_and_no_recovery():

@@ -1,7 +1,6 @@
 """A report has a row for each period between two changes, with its plan, its rate and its cause."""
 
 import io
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -145,6 +144,17 @@ def test_a_straggler_that_is_not_found_yet_does_not_lower_the_healthy_rate(healt
     assert report_of(job.events).throughput.healthy_rate == expected
 
 
+def test_a_job_that_is_slowed_or_short_of_a_worker_from_its_first_step_has_no_healthy_rate():
+    slowed = Pipeline()
+    slowed.emit("fault", 0, what="slow", target_rank=0, target_pid=1, more={})
+    slowed.train(40, 2.0)
+    short = Pipeline()
+    short.enter(SHRUNK, lost=[3])
+    short.train(40, 2.0)
+    assert rows_of(report_of(slowed.events))[0][-1] == "start; rank 0 slowed"
+    assert [report_of(job.events).throughput.healthy_rate for job in (slowed, short)] == [None, None]
+
+
 def test_a_straggler_that_is_replaced_at_once_is_named_as_the_cause():
     job = Pipeline()
     job.train(5, 2.0)
@@ -163,9 +173,6 @@ def test_a_long_run_keeps_its_periods_and_top_its_present_plan(tmp_path, monkeyp
     job.relieve_rank_0()
     job.train(350, 1.25)
     folder = write_run(tmp_path, job.events, CONFIG)
-    for path in folder.glob("events/*"):  # as workers write them
-        lines = [json.dumps(json.loads(line), separators=(",", ":")) for line in path.read_text().splitlines()]
-        path.write_text("\n".join(lines) + "\n")
     history = read_long_history(folder, bytes_min=0)
     assert history.folded.count > 350
     assert rows_of(build_report(history)) == rows_of(report_of(job.events))
@@ -207,6 +214,7 @@ def test_clocks_are_shown_with_their_gain(simulated):
     job.events[-1]["mhz"] = 900
     report = report_of(job.events)
     assert rows_of(report)[0][-3:-1] == ["900-1100", "+8 %"]
+    assert "modelled gain" in period_table(report.throughput, "tokens", 120)
     assert ("simulated" in period_table(report.throughput, "tokens", 120)) == simulated
 
 
