@@ -141,5 +141,6 @@ class Injection:
             if str(event.get("name", "")).startswith(f"{self._order_name}."):
                 self._self_inflicted_left -= 1
             whom = "" if event["target_rank"] is None else f" rank {event['target_rank']}"
-            where = f" in {event['phase']}" if event["phase"] else ""
-            print(f"elaswave: step {event['step']}{where}: {event['what']}{whom}", flush=True)
+            where = f" in {event['phase']}" if event.get("phase") else ""
+            what = f"end of {event['more']['what']}" if event["what"] == "heal" else event["what"]
+            print(f"elaswave: step {event['step']}{where}: {what}{whom}", flush=True)

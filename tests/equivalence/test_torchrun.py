@@ -95,8 +95,10 @@ def test_an_agent_is_killed(job: TrainJob, unharmed: dict[int, str], hosts_the_c
     ranks = [rank for rank, pid in pids.items() if pid in lost]
     whom = "victim = 'coordinator'" if hosts_the_coordinator else f"victim = 'agent'\nranks = {ranks[:1]}"
     held = next(rank for rank, pid in pids.items() if pid in kept)
-    assert hurt(job, whom, f"what = 'hold'\nranks = [{held}]\nstep = 2\nphase = 'reduce'\nfor_s = 0.1") == 0
-    assert {event["what"] for event in job.events[since : job.poll()] if event["kind"] == "fault"} == {"kill", "hold"}
+    hold = f"what = 'hold'\nranks = [{held}]\nstep = 2\nphase = 'reduce'\nfor_s = 0.1"
+    assert hurt(job, whom, hold, f"what = 'hog'\nranks = [{held}]\nprocesses = 1\nfor_s = 0.01") == 0
+    faults = {event["what"] for event in job.events[since : job.poll()] if event["kind"] == "fault"}
+    assert faults == {"kill", "hold", "hog", "heal"}
     for pid in lost:
         job.wait_dead(pid)
     view = job.wait_members(kept, since)
