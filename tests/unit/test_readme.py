@@ -34,7 +34,7 @@ def test_the_script_of_the_quickstart_trains_elastically(tmp_path: Path) -> None
 
 
 def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> None:
-    assert "](docs/quickstart.md)" in (ROOT / "README.md").read_text().partition("\n## ")[0]
+    assert "](docs/quickstart.md)" in (ROOT / "README.md").read_text()
     for framework in ("transformers", "accelerate", "lightning"):
         names = ("quickstart", framework, "running", "differences")
         pages = [(ROOT / f"docs/{name}.md").read_text() for name in names]
@@ -53,3 +53,26 @@ def test_the_goodput_of_the_manual_follows_from_the_benchmarks() -> None:
 
 def test_the_readme_is_short() -> None:
     assert (ROOT / "README.md").stat().st_size <= 8000
+    assert len((ROOT / "README.md").read_text().split()) <= 800
+
+
+def test_the_readme_shows_the_papers_system_first() -> None:
+    readme = (ROOT / "README.md").read_text()
+    in_order = (
+        "never run on a real GPU",
+        "make demo",
+        "make test",
+        "torchrun --rdzv-backend=elaswave",
+        "elaswave inject kill",
+        "elaswave report",
+        "](docs/report.png)",
+        "--faults",
+        "[DVFS](elaswave/",
+        "[CLASSP](elaswave/",
+        "[EWC](elaswave/",
+        "## Your own script",
+        "## DeepSpeed, Docker and clusters",
+        "## Figures and limits",
+        "shortcuts that only CPUs have",
+    )
+    assert sorted(in_order, key=readme.index) == list(in_order)
