@@ -17,7 +17,10 @@ from elaswave.lab.continual.ewc import ByParameter, Options, State
 
 
 class CLASSP(ByParameter):
-    """Continual learning through adaptive selection of sparse parameters; use one optimizer for all tasks.
+    """Continual Learning through Adjustment Suppression and Sparsity Promotion; use one optimizer for all tasks.
+
+    A weight moves less the more it has been updated, which suppresses adjustments. It moves only if its squared
+    gradient exceeds `threshold`, which promotes sparsity; the default of 0 turns that off.
 
     The state of a parameter is "step", a number, and "grad_sum", the sum A.
 
