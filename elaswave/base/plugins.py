@@ -71,6 +71,17 @@ def import_named(key: str, value: str, known: Iterable[str]) -> Any:
     return getattr(imported, name)
 
 
+NEEDS_HF = "needs a package: pip install '.[hf]' in ElasWave's clone"
+
+
+def import_optional(module: str, key: str, value: str, why: str = NEEDS_HF) -> Any:
+    """Import a module that the setting `key` needs for its `value`; raise ConfigError with `why` if that fails."""
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise ConfigError(key, value, f"{why} ({error})") from error
+
+
 def call_factory(key: str, value: str, factory: Callable[..., Any], *arguments: object) -> Any:
     """Call the user's class or function with these arguments, or with as many of the first ones as it accepts.
 

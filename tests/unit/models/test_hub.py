@@ -1,7 +1,12 @@
 """One name gives the model, its vocabulary and its tokenizer, and a training keeps the commit that it began with."""
 
+import hashlib
+import json
 import shutil
-from types import SimpleNamespace
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from unittest.mock import Mock
 
 import pytest
 from support.huggingface import SHAPE
@@ -12,13 +17,17 @@ from elaswave.cli import export
 from elaswave.config import load
 from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
+from elaswave.engines.layers.models.export import _tokenizer
+from elaswave.engines.layers.models.hub import download_weights
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import write_config
 from elaswave.train import train
 
 transformers, tokenizers, pytestmark = Lazy("transformers"), Lazy("tokenizers"), needs("hf", "transformers")
+huggingface_hub = Lazy("huggingface_hub")
 OLD, NEW = "a" * 40, "b" * 40
 NAME = "owner/model"
+NO_ANSWER = 0
 
 
 def config_of(path, *words):
@@ -26,14 +35,33 @@ def config_of(path, *words):
     return load("configs/train/smollm2.toml", [f"--model.path={path}", *sizes, *words])
 
 
-class Hub:
-    """Serves a folder under every commit."""
+class Request(BaseHTTPRequestHandler):
+    def do_GET(self):
+        status, headers, body = self.server.answer(self.path.partition("?")[0])
+        if status == NO_ANSWER:
+            return
+        self.send_response(status)
+        for name, value in {**headers, "Content-Length": str(len(body))}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body if self.command == "GET" else b"")
+
+    do_HEAD = do_GET
+
+    def log_message(self, format, *args):
+        pass
+
+
+class Hub(ThreadingHTTPServer):
+    """Serves a folder under every commit, on loopback. The next requests get the statuses in `failures`."""
 
     def __init__(self, folder):
+        super().__init__(("127.0.0.1", 0), Request)
         self.files = folder / "files"
         self.cache = folder / "cache"
         self.newest = OLD
-        self.is_reachable = True
+        self.failures = []
+        self.waits = []  # of the client between its tries, in seconds
         config = transformers.AutoConfig.for_model("llama", **SHAPE | {"vocab_size": 300})
         transformers.AutoModelForCausalLM.from_config(config).save_pretrained(self.files, max_shard_size="100KB")
         words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"?": 0, "Day": 299}, "?"))
@@ -41,18 +69,30 @@ class Hub:
         transformers.PreTrainedTokenizerFast(tokenizer_object=words).save_pretrained(self.files)
         (self.files / "pytorch_model.bin").touch()
 
-    def model_info(self, name, **options):
-        if name != NAME or not self.is_reachable:
-            raise OSError("no answer")
-        return SimpleNamespace(siblings=[SimpleNamespace(rfilename=path.name) for path in self.files.iterdir()])
+    def fail(self, status):
+        self.failures = [status] * 100
 
-    def hf_hub_download(self, name, file, revision):
-        cached = self.cache / (revision or self.newest) / file
-        if not cached.exists():
-            self.model_info(name)
-            cached.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(self.files / file, cached)
-        return cached
+    def answer(self, path):
+        if NAME in path and self.failures:
+            return self.failures.pop(), {}, b""
+        if path.startswith(f"/api/models/{NAME}/"):
+            return self._answer_of_api(path)
+        if not path.startswith(f"/{NAME}/resolve/"):
+            return 404, {"X-Error-Code": "RepoNotFound"}, b""
+        revision, name = path.split("/")[-2:]
+        if revision not in ("main", OLD, NEW):
+            return 404, {"X-Error-Code": "RevisionNotFound"}, b""
+        commit = {"X-Repo-Commit": self.newest if revision == "main" else revision}
+        if not (self.files / name).exists():
+            return 404, {**commit, "X-Error-Code": "EntryNotFound"}, b""
+        body = (self.files / name).read_bytes()
+        return 200, {**commit, "ETag": hashlib.sha1(body).hexdigest()}, body
+
+    def _answer_of_api(self, path):
+        files = [{"type": "file", "path": file.name, "size": 1, "oid": OLD} for file in self.files.iterdir()]
+        if "/tree/" in path:
+            return 200, {}, json.dumps([] if path.endswith("templates") else files).encode()
+        return 200, {}, json.dumps({"id": NAME, "sha": self.newest}).encode()
 
 
 @pytest.fixture(autouse=True)
@@ -66,9 +106,34 @@ def run(tmp_path, monkeypatch):
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
-    hub = Hub(tmp_path)
-    monkeypatch.setattr("elaswave.engines.layers.models.hub._import_client", lambda model: hub)
-    return hub
+    with Hub(tmp_path) as hub:
+        address = f"http://127.0.0.1:{hub.server_port}"
+        constants = {
+            "ENDPOINT": address,
+            "HUGGINGFACE_CO_URL_TEMPLATE": address + "/{repo_id}/resolve/{revision}/{filename}",
+            "HF_HUB_CACHE": str(hub.cache),
+            "HF_HUB_OFFLINE": False,
+            "HF_HUB_DISABLE_IMPLICIT_TOKEN": True,
+            "HF_HUB_DISABLE_TELEMETRY": True,
+        }
+        for name, value in constants.items():
+            monkeypatch.setattr(f"huggingface_hub.constants.{name}", value)
+        monkeypatch.setattr("huggingface_hub.hf_api.api.endpoint", address)
+        monkeypatch.setattr("huggingface_hub.utils._http.time", Mock(wraps=time, sleep=hub.waits.append))
+        threading.Thread(target=hub.serve_forever, args=(0.01,), daemon=True).start()
+        yield hub
+        hub.shutdown()
+
+
+@pytest.fixture
+def go_offline(monkeypatch):
+    return lambda: monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+
+
+def pinned(*words):
+    """A config that bytes would fit, too, on a machine that has only the model's config.json."""
+    huggingface_hub.hf_hub_download(NAME, "config.json")
+    return config_of(NAME, f"--model.revision={OLD}", "--model.vocabulary=300", *words)
 
 
 def test_vocabulary_and_tokenizer_follow_from_a_name_or_a_folder(hub):
@@ -93,7 +158,7 @@ def test_joiners_resumes_and_the_export_keep_the_commit(hub, run):
     train(config)
     assert not [*hub.cache.rglob("*.bin")]
     hub.newest = NEW
-    hub.is_reachable = False
+    hub.fail(NO_ANSWER)
     assert complete(config_of(NAME), run).model == config.model
     later = run.with_name("20260102-000000-run")
     auto = "--checkpoint.resume=auto"
@@ -101,20 +166,80 @@ def test_joiners_resumes_and_the_export_keep_the_commit(hub, run):
         assert complete(config_of(NAME, *words), later).model == config.model
     export.run([str(run), "tuned", "--transformers"])
     assert transformers.AutoTokenizer.from_pretrained("tuned").encode("Day") == [299]
-    hub.is_reachable = True
+    assert not hub.waits, "the cache knows all that is needed, also which files the model lacks"
+    hub.failures.clear()
     assert complete(config_of(NAME), later).model.revision == NEW
 
 
 def test_what_cannot_be_had_is_refused(hub):
-    with pytest.raises(ConfigError, match="is no folder, and the Hub"):
-        complete(config_of("owner/other"))
-    config = complete(config_of(NAME))
-    hub.is_reachable = False
+    for config in (config_of("owner/other"), config_of(NAME, "--model.revision=other")):
+        with pytest.raises(ConfigError, match=r"is no folder, and the Hub .*status 404.*check the name"):
+            complete(config)
+    for file in [*hub.files.glob("*model*"), hub.files / "tokenizer.json"]:
+        file.unlink()
     with pytest.raises(ConfigError, match="no weights"):
-        train(config)
-    (hub.files / "tokenizer.json").unlink()
-    with pytest.raises(ConfigError, match=r"no tokenizer\.json"):
-        complete(config_of(hub.files))
+        download_weights(pinned().model)
+    for path in (NAME, hub.files):
+        with pytest.raises(ConfigError, match=r"no tokenizer\.json"):
+            complete(config_of(path))
+
+
+def test_a_passing_failure_changes_nothing(hub):
+    config = pinned()
+    hub.failures = [429, 503, NO_ANSWER]
+    assert complete(config).data.tokenizer == NAME
+    hub.failures = [429, 429]
+    assert {file.suffix for file in download_weights(config.model)} == {".safetensors"}
+
+
+def test_a_lasting_failure_is_told_and_not_taken_for_absence(hub, go_offline):
+    config = pinned()
+    texts = {
+        429: "status 429.*limits your requests",
+        503: "status 503.*try again later",
+        401: "status 401.*hf auth login",
+        403: "status 403.*hf auth login",
+        NO_ANSWER: "disconnected.*the network",
+    }
+    for status, text in texts.items():
+        hub.fail(status)
+        with pytest.raises(ConfigError, match=rf"tokenizer\.json.*{text}"):
+            complete(config)
+        with pytest.raises(ConfigError, match=rf"model\.safetensors.*{text}"):
+            download_weights(config.model)
+        assert hub.failures, "the tries are bounded"
+    go_offline()
+    with pytest.raises(ConfigError, match=r"tokenizer\.json.*without HF_HUB_OFFLINE"):
+        complete(config)
+    with pytest.raises(ConfigError, match=r"config\.json.*without HF_HUB_OFFLINE"):
+        complete(config_of("owner/other"))
+
+
+@pytest.mark.parametrize("has_tokenizer", [True, False])
+@pytest.mark.parametrize("is_whole_download", [True, False])
+def test_a_filled_cache_is_enough_offline(hub, go_offline, has_tokenizer, is_whole_download):
+    if not has_tokenizer:
+        (hub.files / "tokenizer.json").unlink()
+    config = config_of(NAME, "--model.vocabulary=300")
+    if is_whole_download:
+        huggingface_hub.snapshot_download(NAME)
+    else:
+        download_weights(complete(config).model)
+    go_offline()
+    completed = complete(config)
+    assert completed.data.tokenizer == (NAME if has_tokenizer else "")
+    assert {file.name for file in download_weights(completed.model)} == {
+        file.name for file in hub.files.glob("*.safetensors")
+    }
+
+
+def test_an_export_says_why_it_has_no_tokenizer(hub, capfd):
+    pinned()
+    hub.fail(429)
+    assert _tokenizer(NAME, "") is None
+    assert "status 429" in capfd.readouterr().err
+    hub.failures.clear()
+    assert _tokenizer(NAME, "").encode("Day") == [299]
 
 
 @pytest.mark.processes  # downloads and gigabytes don't belong in `make check`

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.encoding import is_plain_utf8
+from elaswave.base.plugins import import_optional
 from elaswave.base.spelling import normalized_name
 from elaswave.config import Data
 from elaswave.config.training import BINARY
@@ -67,11 +68,7 @@ def _rows_by_datasets(
     kind: str, path: Path, files: Sequence[Path], column: str
 ) -> tuple[Iterator[Sequence[Any]], bool]:
     """Read a column with the package `datasets`; return its batches, and whether its values are token ids."""
-    try:
-        import datasets
-    except ImportError as error:
-        why = "needs the package: pip install '.[hf]' in ElasWave's clone"
-        raise ConfigError("data.source", "datasets", why) from error
+    datasets = import_optional("datasets", "data.source", "datasets")
     if kind == "saved":
         dataset = datasets.load_from_disk(path)
     else:

@@ -17,6 +17,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.encoding import read_text
 from elaswave.base.file_lock import locked
 from elaswave.base.files import write_file
+from elaswave.base.plugins import import_optional
 from elaswave.config import Config, Data
 from elaswave.engines.layers.data.columns import rows_of
 from elaswave.engines.layers.data.text_files import find_texts, is_hidden, joined_bytes, read_text_file
@@ -92,13 +93,9 @@ def _write_cache_file(cached: Path, dtype: np.dtype, texts: Iterator[Any]) -> No
 def _load_tokenizer(path: str) -> Any:
     if not path:
         return None
+    tokenizers = import_optional("tokenizers", "data.tokenizer", path)
     try:
-        from tokenizers import Tokenizer
-    except ImportError as error:
-        why = "needs a package: pip install '.[hf]' in ElasWave's clone"
-        raise ConfigError("data.tokenizer", path, why) from error
-    try:
-        tokenizer = Tokenizer.from_str(read_text(Path(path)))
+        tokenizer = tokenizers.Tokenizer.from_str(read_text(Path(path)))
     except Exception as error:  # the package has no class of its own for errors
         raise ConfigError("data.tokenizer", path, f"cannot be read: {error}") from error
     tokenizer.no_truncation()  # transformers saves these settings of its last call; they would cut texts

@@ -5,7 +5,6 @@ The completed config is the one that workers compare, and that runs and checkpoi
 
 import contextlib
 import json
-import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -18,7 +17,6 @@ from elaswave.run.run_folder import CONFIG_FILE
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
 
-COMMIT = re.compile(r"[0-9a-f]{40}")
 TEXT_SOURCES = ("datasets", "stdlib", "text")
 
 
@@ -30,7 +28,7 @@ def complete(config: Config, run_folder: Path | None = None) -> Config:
     model = config.model
     if model.name != "transformers":
         return config
-    if not COMMIT.fullmatch(model.revision) and (commit := _earlier_commit(config, run_folder)):
+    if not hub.COMMIT.fullmatch(model.revision) and (commit := _earlier_commit(config, run_folder)):
         model = model.model_copy(update={"revision": commit})
     if hub.is_on_hub(model):
         model = model.model_copy(update={"revision": hub.folder_of(model).name})  # the cache names folders by commit

@@ -79,7 +79,7 @@ def _named_model(named: Model) -> Any:
     if not named.revision and not (path_or_bundled(named.path) / hub.CONFIG_FILE).is_file():
         raise ConfigError("model.path", named.path, "has no config.json; export in the folder where the job started")
     folder = hub.folder_of(named)
-    hub.download_exported_files(named)
+    hub.fetch_exported_files(named)
     if weight_files_of(named):
         return transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32, local_files_only=True)
     return transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(folder)).float()
@@ -97,10 +97,5 @@ def _tokenizer(source: str, file: str) -> Any:
     transformers = import_transformers()
     if file and Path(file).resolve().parent != Path(source).resolve():
         return transformers.PreTrainedTokenizerFast(tokenizer_file=file) if Path(file).is_file() else None
-    for name in hub.TOKENIZER_FILES if source else ():
-        try:
-            transformers.utils.cached_file(source, name)
-        except OSError:
-            continue
-        return transformers.AutoTokenizer.from_pretrained(source)
-    return None
+    names = hub.fetch_exported_files(Model(path=source)) if source else ()
+    return transformers.AutoTokenizer.from_pretrained(source) if set(names) & set(hub.TOKENIZER_FILES) else None

@@ -1,15 +1,20 @@
 """Finds the files of the model that `model.path` names, in a folder or on the Hugging Face Hub; without torch.
 
-The files of a commit never change, so a worker whose machine has them in its cache needs no network.
+The files of a commit never change, so a worker whose machine has them in its cache needs no network. A file is
+absent only if the Hub has said so, now or to this cache. Any other failure is told, after the client's own retries.
 """
 
+import contextlib
 import json
 import re
-from collections.abc import Collection
+from collections.abc import Mapping
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 from elaswave.base.bundled import FOLDER, path_or_bundled
+from elaswave.base.log import log
+from elaswave.base.plugins import NEEDS_HF, import_optional
 from elaswave.config import Model
 from elaswave.errors import ConfigError
 
@@ -25,7 +30,16 @@ WEIGHT_FILES = (
 )
 """The forms of weights, in the order in which transformers prefers them."""
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
-LISTING_TIMEOUT_S = 30.0
+COMMIT = re.compile(r"[0-9a-f]{40}")
+REMEDIES: Mapping[int | None, str] = {
+    None: "check the name, the network and the room for the cache",
+    HTTPStatus.TOO_MANY_REQUESTS: "the Hub limits your requests: try again later, or with a token from `hf auth login`",
+    **dict.fromkeys(
+        (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND),
+        "check the name and the revision; a private or gated model needs `hf auth login`",
+    ),
+}
+"""What to do about a request that has failed with this status; None: without one."""
 
 
 def is_on_hub(model: Model) -> bool:
@@ -51,63 +65,70 @@ def folder_of(model: Model) -> Path:
 def tokenizer_of(model: Model) -> Path:
     """Return the path of the model's tokenizer.json, which doesn't exist if it has none."""
     file = folder_of(model) / TOKENIZER_FILE
-    if not file.is_file():
-        download_exported_files(model)
+    if is_on_hub(model) and not file.is_file() and _download_if_any(model, file.parent.name, TOKENIZER_FILE):
+        fetch_exported_files(model)
     return file
 
 
-def download_exported_files(model: Model) -> None:
-    """Download the small files that an export passes on, if the model is on the Hub."""
-    if not is_on_hub(model):
-        return
-    folder = folder_of(model)
-    available = _list_files(model, folder)
-    for name in EXPORTED_FILES:
-        if name in available:
-            _download(model, folder.name, name)
+def fetch_exported_files(model: Model) -> list[str]:
+    """Return the names of the model's small files that an export passes on, after downloading those on the Hub.
+
+    A failed download is only a warning, as the trained weights are of use without them.
+    """
+    folder = Path(model.path)
+    try:
+        if is_on_hub(model):
+            folder = folder_of(model)
+            for name in EXPORTED_FILES:
+                _download_if_any(model, folder.name, name)
+    except ConfigError as error:
+        log.warning(f"an export may lack the model's tokenizer, chat template or generation config: {error}")
+    return [name for name in EXPORTED_FILES if (folder / name).is_file()]
 
 
 def download_weights(model: Model) -> list[Path]:
     """Download the weights of a model on the Hub, in only one of their forms."""
     folder = folder_of(model)
-    available = [name for name in WEIGHT_FILES if (folder / name).is_file()] or _list_files(model, folder)
-    chosen = next((name for name in WEIGHT_FILES if name in available), None)
-    if chosen is None:
-        why = "no weights for PyTorch were found, in the cache or on the Hub; check the name and the network"
-        raise ConfigError("model.path", model.path, why)
-    file = _download(model, folder.name, chosen)
-    if file.suffix != ".json":
-        return [file]
-    shards = set(json.loads(file.read_bytes())["weight_map"].values())
-    return [_download(model, folder.name, name) for name in sorted(shards)]
-
-
-def _list_files(model: Model, folder: Path) -> Collection[str]:
-    """List the files of the commit that is cached in `folder`; without the Hub, only those that are there."""
-    client = _import_client(model)
-    try:
-        info = client.model_info(model.path, revision=folder.name, timeout=LISTING_TIMEOUT_S)
-    except Exception:  # the client passes on the errors of its HTTP library
-        return [path.name for path in folder.iterdir()]
-    return [file.rfilename for file in info.siblings or ()]
+    for form in [name for name in WEIGHT_FILES if (folder / name).is_file()] or WEIGHT_FILES:
+        if file := _download_if_any(model, folder.name, form):
+            names = set(json.loads(file.read_bytes())["weight_map"].values()) if file.suffix == ".json" else {form}
+            return [_download(model, folder.name, name) for name in sorted(names)]
+    raise ConfigError("model.path", model.path, "has no weights for PyTorch on the Hub; name a model that has")
 
 
 def _download(model: Model, revision: str, name: str) -> Path:
-    client = _import_client(model)
+    """Return the cached copy of a file that the model must have."""
+    if file := _download_if_any(model, revision, name):
+        return file
+    raise ConfigError("model.path", model.path, f"is no folder, and the Hub has no {name} for it; check the name")
+
+
+def _download_if_any(model: Model, revision: str, name: str) -> Path | None:
+    """Return the cached copy of a file; None if the Hub lacks it. Raises ConfigError if that stays unknown."""
+    client = import_optional("huggingface_hub", "model.path", model.path, f"is no folder, and the Hub {NEEDS_HF}")
+    if COMMIT.fullmatch(revision) and _is_cached_as_absent(client, model.path, revision, name):
+        return None
     try:
         return Path(client.hf_hub_download(model.path, name, revision=revision or None))
     except Exception as error:  # the client passes on the errors of its HTTP library
-        cause = str(error).strip().partition("\n")[0]
+        # This error only says that the cache has no copy either.
+        cause = (isinstance(error, client.errors.LocalEntryNotFoundError) and error.__cause__) or error
+        status = cause.response.status_code if isinstance(cause, client.errors.HfHubHTTPError) else None
+        is_unknown = isinstance(cause, client.errors.RepositoryNotFoundError | client.errors.RevisionNotFoundError)
+        if status == HTTPStatus.NOT_FOUND and not is_unknown:
+            return None
+        told = f"status {status}" if status else str(cause).strip().partition("\n")[0] or type(cause).__name__
         of_revision = f" of revision {revision}" if revision else ""
-        problem = f"is no folder, and the Hub did not give its {name}{of_revision} ({cause})"
-        remedy = "check the name; a private or gated model needs `hf auth login`"
+        problem = f"is no folder, and the Hub did not give its {name}{of_revision} ({told})"
+        remedy = (
+            "run once without HF_HUB_OFFLINE" if client.is_offline_mode() else REMEDIES.get(status, "try again later")
+        )
         raise ConfigError("model.path", model.path, f"{problem}; {remedy}") from error
 
 
-def _import_client(model: Model) -> Any:
-    try:
-        import huggingface_hub
-    except ImportError as error:
-        why = "is no folder, and a name on the Hub needs a package: pip install '.[hf]' in ElasWave's clone"
-        raise ConfigError("model.path", model.path, why) from error
-    return huggingface_hub
+def _is_cached_as_absent(client: Any, repository: str, commit: str, name: str) -> bool:
+    """Return whether the cache knows that a commit lacks a file, from a request for it or from a whole download."""
+    with contextlib.suppress(client.errors.CachedRepoTreeNotFoundError):
+        return all(file.path != name for file in client.get_cached_repo_tree(repository, revision=commit))
+    # Besides a path and None, this returns a mark for a file that was not found.
+    return not isinstance(client.try_to_load_from_cache(repository, name, revision=commit), str | None)

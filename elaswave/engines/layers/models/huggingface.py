@@ -10,6 +10,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
+from elaswave.base.plugins import import_optional
 from elaswave.config import Model
 from elaswave.config.training import BYTE_VOCABULARY
 from elaswave.engines.layers.models import hub
@@ -207,9 +208,4 @@ class CausalLM:
 
 
 def import_transformers() -> Any:
-    try:
-        import transformers
-    except ImportError as error:
-        why = "needs the package: pip install '.[hf]' in ElasWave's clone"
-        raise ConfigError("model.name", "transformers", why) from error
-    return transformers
+    return import_optional("transformers", "model.name", "transformers")
