@@ -1,14 +1,15 @@
 """Random numbers that belong to a sample or a batch, not to the worker that computes it.
 
 Code that draws from generators finds them seeded with a key of its position in the training; afterwards they get their
-states back. Our own layers use `Streams`, where a draw depends only on (seed, step, sample, layer, site) and the
-element. Counter-based generators (Philox; Salmon et al., https://doi.org/10.1145/2063384.2063405) make that cheap, and
-have no state to store, move or replay when the layout changes. Only their CPU path has been run.
+states back. Our own layers use `Streams`, where a draw depends only on (seed, step, sample, layer, site), the
+element, and how often the site has drawn in this call of the layer. Counter-based generators (Philox; Salmon et al.,
+https://doi.org/10.1145/2063384.2063405) make that cheap, and have no state to store, move or replay when the layout
+changes. Only their CPU path has been run.
 """
 
 import math
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -16,6 +17,7 @@ import numpy as np
 import torch
 
 from elaswave.base.splitmix import mix
+from elaswave.errors import ConfigError
 
 GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _GLOBAL_NUMPY = vars(np.random.mtrand)["_rand"]
@@ -26,12 +28,20 @@ _SCALE = 1 << 16
 
 
 class Streams:
-    """Random numbers for the current samples of a `step`, which counts from 1."""
+    """Random numbers for the current samples of a `step`, which counts from 1.
+
+    Attributes:
+        on_reuse: None, unless the training began before 0.4.0. Then a site's further draws in one call of a layer
+            repeat its first, as they did from the start, and each of them calls this function.
+    """
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
         self.step = 0
+        self.on_reuse: Callable[[], object] | None = None
         self._samples: tuple[int, ...] = ()
+        self._num_draws: dict[tuple[int, int], int] | None = None  # by layer and site; None outside of `call_layer`
+        self._repeating_sites = set[tuple[int, int]]()
         self._philox = np.random.Philox(key=0)
         self._state = self._philox.state
         self._generator = np.random.Generator(self._philox)
@@ -41,6 +51,14 @@ class Streams:
         self.step = step
         self._samples = tuple(samples)
 
+    def call_layer(self, layer: Callable[[Any], Any], x: Any) -> Any:
+        """Return `layer(x)`, in which each draw of a site has numbers of its own; a repeated call gets the same."""
+        self._num_draws = {}
+        try:
+            return layer(x)
+        finally:
+            self._num_draws = None
+
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
         """Return a bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i.
 
@@ -49,9 +67,10 @@ class Streams:
         size = self._row_size(shape)
         out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
+        draw = self._count_draw(layer, site)
         for row, sample in zip(out, self._samples, strict=True):
-            # Each 64-bit word gives four 16-bit values.
-            words = self._random_words(key_of(self._seed, self.step, sample, layer, site), -(-size // 4))
+            self._start_stream(key_of(self._seed, self.step, sample, *draw))
+            words = self._philox.random_raw(-(-size // 4))  # each 64-bit word gives four 16-bit values
             np.less(words.view(np.uint16)[:size], threshold, out=row)
         return torch.from_numpy(out).view(shape)
 
@@ -61,19 +80,39 @@ class Streams:
         `site` tells apart the places in one layer that draw.
         """
         out = np.empty((shape[0], self._row_size(shape)), np.float32)
+        draw = self._count_draw(layer, site)
         for row, sample in zip(out, self._samples, strict=True):
-            self._start_stream(key_of(self._seed, self.step, sample, layer, site))
+            self._start_stream(key_of(self._seed, self.step, sample, *draw))
             self._generator.standard_normal(dtype=np.float32, out=row)
         return torch.from_numpy(out).view(shape)
+
+    def _count_draw(self, layer: int, site: int) -> tuple[int, ...]:
+        """Count a draw, and return its part of the key: layer and site, and from the site's second draw on its number.
+
+        Raises ConfigError if a layer recomputes a part of itself in the backward pass, and a site in that part draws
+        several times: nothing tells which of its draws is wanted again.
+        """
+        if self._num_draws is None:
+            if (layer, site) in self._repeating_sites:
+                raise ConfigError(
+                    "model",
+                    f"layer {layer}",
+                    "calls one dropout several times, and recomputes it with a checkpoint of its own; "
+                    "use training.activation_checkpointing instead, or a dropout for each call",
+                )
+            return layer, site
+        number = self._num_draws[layer, site] = self._num_draws.get((layer, site), 0) + 1
+        if number > 1:
+            if self.on_reuse is None:
+                self._repeating_sites.add((layer, site))
+                return layer, site, number
+            self.on_reuse()
+        return layer, site
 
     def _row_size(self, shape: tuple[int, ...]) -> int:
         if shape[0] != len(self._samples):
             raise ValueError(f"the shape has {shape[0]} rows for {len(self._samples)} samples")
         return math.prod(shape[1:])
-
-    def _random_words(self, key: int, num_words: int) -> np.ndarray:
-        self._start_stream(key)
-        return self._philox.random_raw(num_words)
 
     def _start_stream(self, key: int) -> None:
         """Start the stream with this key; setting the state is cheaper than creating a generator."""

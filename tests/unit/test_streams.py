@@ -7,6 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from elaswave.errors import ConfigError
 from elaswave.state.rng import Streams, key_of
 
 SHAPE = (7, 5)
@@ -55,6 +56,39 @@ def test_neighbours_are_independent():
 def test_keys_differ_for_all_near_places():
     places = list(itertools.product(range(2), range(8), range(16), range(6), range(3)))
     assert len({key_of(*place) for place in places}) == len(places)
+
+
+def masks_of_a_layer(streams):
+    return streams.call_layer(lambda sites: [streams.mask(1, site, (2, 256), 0.5) for site in sites], [0, 1, 0, 0])
+
+
+def test_each_draw_in_a_layer_has_its_own_mask_and_the_first_that_of_a_single_draw():
+    streams = Streams(1)
+    streams.select(1, (2, 3))
+    masks = masks_of_a_layer(streams)
+    assert not any(torch.equal(*pair) for pair in itertools.combinations(masks, 2))
+    for site in (0, 1):
+        assert torch.equal(masks[site], draw((2, 3), site=site, keep=0.5, shape=(256,)))
+    assert torch.equal(torch.stack(masks_of_a_layer(streams)), torch.stack(masks)), "a recomputation"
+    assert not torch.equal(*streams.call_layer(lambda sites: [streams.normals(2, s, (2, 9)) for s in sites], [0, 0]))
+
+
+def test_only_a_single_draw_can_be_repeated_outside_of_its_layer():
+    streams = Streams(1)
+    streams.select(1, (2, 3))
+    assert torch.equal(masks_of_a_layer(streams)[1], streams.mask(1, 1, (2, 256), 0.5))
+    with pytest.raises(ConfigError, match=r"several times.*training\.activation_checkpointing"):
+        streams.mask(1, 0, (2, 256), 0.5)
+
+
+def test_an_older_training_reuses_its_first_mask():
+    streams, reuses = Streams(1), []
+    streams.on_reuse = lambda: reuses.append(1)
+    streams.select(1, (2, 3))
+    first, _, second, third = masks_of_a_layer(streams)
+    for mask in (first, second, third, streams.mask(1, 0, (2, 256), 0.5)):
+        assert torch.equal(mask, draw((2, 3), keep=0.5, shape=(256,)))
+    assert len(reuses) == 2
 
 
 def test_rows_must_match_the_samples():
