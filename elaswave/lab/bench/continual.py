@@ -109,8 +109,6 @@ def _accuracies(part: Experiment) -> list[Table | Text]:
         bar = Bar(1, accuracy.mean - accuracy.half_width, accuracy.mean + accuracy.half_width, width=PAGE_WIDTH // 2)
         chart.add_row(contender, bar, str(accuracy))
     pieces: list[Table | Text] = [chart] if order else []
-    if not part.matrices:
-        return pieces
     for contender in order:
         matrix = part.matrices[contender]
         tasks = [str(number + 1) for number in range(len(matrix))]

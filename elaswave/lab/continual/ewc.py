@@ -15,8 +15,7 @@ from torch import Tensor, nn
 
 from elaswave.errors import ConfigError
 from elaswave.lab.continual.fisher import Penalty
-from elaswave.lab.continual.shards import local, placed_like
-from elaswave.script.kept import is_sharded
+from elaswave.lab.continual.shards import local, placed_like, unsharded
 
 Spring = tuple[Tensor, Tensor]  # importance and anchor
 
@@ -122,8 +121,7 @@ class ElasticWeights(Penalty):
         """Return the penalty's value, for a log. With a sharded model all workers call this together."""
         total = 0.0
         for parameter, importance, stretch in self._offsets_from_anchors():
-            summed: Any = placed_like(importance * stretch.square(), parameter).sum()
-            total += float(summed.full_tensor() if is_sharded(summed) else summed)
+            total += float(unsharded(placed_like(importance * stretch.square(), parameter).sum()))
         return total * self.strength / 2
 
 

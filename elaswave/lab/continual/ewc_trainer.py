@@ -22,6 +22,7 @@ from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.integrations.transformers import Trainer
 from elaswave.job import loop_of
 from elaswave.lab.continual.fisher import Penalty, backward_squared, count_samples, resting_optimizer
+from elaswave.lab.continual.shards import unsharded
 from elaswave.script.kept import is_sharded
 
 KEY = "ewc"  # in the state of an optimizer
@@ -124,10 +125,9 @@ class _KeepingImportances(Trainer):
         With ZeRO-1 and 2, a job of the Trainer's own ends with the training, and its shards with it.
         """
         if self._given_job is None and not any(map(is_sharded, self.model.parameters())):
-            state: dict[str, dict[str, Any]] = self.ewc.state_dict()
             self._whole_state = {
-                kind: {name: tensor.full_tensor() if is_sharded(tensor) else tensor for name, tensor in tensors.items()}
-                for kind, tensors in state.items()
+                kind: {name: unsharded(tensor) for name, tensor in tensors.items()}
+                for kind, tensors in self.ewc.state_dict().items()
             }
 
     def train(self, *args: Any, **more: Any) -> Any:

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, IterableDataset
 
+from elaswave.engines.layers.pipeline.modules import evaluating
 from elaswave.errors import ConfigError
 from elaswave.job import Job, loop_of
 from elaswave.lab.continual.shards import local, optimized, placed_like
@@ -139,16 +140,13 @@ class Fisher:
     @contextmanager
     def measuring(self) -> Iterator[None]:
         """Put the model in `eval()` and let all measured parameters get gradients, within this context."""
-        modes = {module: module.training for module in self.model.modules()}
         frozen = [name for name, parameter in self._of_model().items() if not parameter.requires_grad]
-        self.model.eval()
         self._set_trained(frozen, True)
         try:
-            yield
+            with evaluating(self.model):
+                yield
         finally:
             self._set_trained(frozen, False)
-            for module, is_training in modes.items():
-                module.training = is_training
 
     def _set_trained(self, names: Iterable[str], is_trained: bool) -> None:
         parameters = self._of_model()

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from elaswave.errors import ConfigError
 from elaswave.lab.continual.fisher import Penalty
-from elaswave.lab.continual.shards import local, optimized, placed_like
+from elaswave.lab.continual.shards import local, optimized, placed_like, unsharded
 from elaswave.script.kept import is_sharded
 
 _LAYERS = (lora.Linear, lora.Embedding, lora.Conv1d, lora.Conv2d, lora.Conv3d)
@@ -111,16 +111,17 @@ class ElasticAdapters(Penalty):
     def _penalty_terms(self, path: str) -> tuple[Tensor, Tensor, Tensor, Tensor]:
         """Return what the penalty needs of the adapter in the layer at `path`, all unsharded.
 
-        That is its factors A and B, the merged weight's change since the last measurement, and the importances. Raises
+        That is its factors A and B, the merged weight's change since the last measurement, and the importances.
+        Products of unsharded matrices have the same bits on any number of workers; sums over shards would not. Raises
         ConfigError if the adapter is merged or not the active one.
         """
         adapter = self._adapters[path]
         if adapter.layer.active_adapters != [adapter.name] or adapter.layer.merged:
             why = f"had the adapter {adapter.name!r} active and not merged; make a new ElasticAdapters for another"
             raise ConfigError("ElasticAdapters", path, why)
-        importance = adapter.like_product(_whole(self.importances[adapter.weight_name]))
-        down, up = (_whole(factor).flatten(1).to(importance.dtype) for factor in adapter.factors())
-        anchor_down, anchor_up = (_whole(self.anchors[f"{path}.{letter}"]).flatten(1) for letter in "AB")
+        importance = adapter.like_product(unsharded(self.importances[adapter.weight_name]))
+        down, up = (unsharded(factor).flatten(1).to(importance.dtype) for factor in adapter.factors())
+        anchor_down, anchor_up = (unsharded(self.anchors[f"{path}.{letter}"]).flatten(1) for letter in "AB")
         # B A - B0 A0, written so that it is exactly zero at the anchor
         left = torch.cat([up - anchor_up, anchor_up], 1)
         right = torch.cat([down, down - anchor_down])
@@ -150,14 +151,6 @@ class ElasticAdapters(Penalty):
             _, _, change, importance = self._penalty_terms(path)
             total += float((importance * change.square()).sum())
         return self.strength * total
-
-
-def _whole(tensor: Any) -> Tensor:
-    """Return a tensor unsharded, gathering it if it is sharded.
-
-    Products of unsharded matrices have the same bits on any number of workers; sums over shards would not.
-    """
-    return tensor.full_tensor() if is_sharded(tensor) else tensor
 
 
 def _add_gradient(parameter: nn.Parameter, whole: Tensor) -> None:

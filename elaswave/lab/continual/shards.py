@@ -4,6 +4,7 @@ The sharded engine needs a recent torch, so it is imported only where a model is
 """
 
 import sys
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,11 @@ def local(tensor: Tensor) -> Tensor:
     from elaswave.engines.sharded.fsdp.dtensors import local_shard_of
 
     return local_shard_of(tensor)
+
+
+def unsharded(tensor: Any) -> Tensor:
+    """Return all of a tensor; if it is sharded, all workers gather it together."""
+    return tensor.full_tensor() if is_sharded(tensor) else tensor
 
 
 def placed_like(values: Tensor, parameter: Tensor) -> Tensor:

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from elaswave.errors import ConfigError
+from elaswave.base.plugins import import_optional
 
 # Three kinds of text out of the standard library's sources: prose, code and tables, in one small alphabet.
 
@@ -91,10 +91,7 @@ class Task:
 
 def scikit_learn(module: str) -> Any:
     """Import a module of scikit-learn, such as "datasets". Raises ConfigError when that is not installed."""
-    try:
-        return import_module(f"sklearn.{module}")
-    except ImportError as error:
-        raise ConfigError("digits", "sklearn", f"needs scikit-learn (pip install scikit-learn): {error}") from error
+    return import_optional(f"sklearn.{module}", "digits", "sklearn", "needs scikit-learn: pip install scikit-learn")
 
 
 def permuted_digits(seed: int, tasks: int = 5) -> list[Task]:
@@ -222,7 +219,7 @@ def scores(matrix: Matrix, untrained: Sequence[float]) -> dict[str, float]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Interval:
-    """A mean with its two-sided confidence interval; `half_width` is infinite for a single value."""
+    """A mean with its two-sided confidence interval."""
 
     mean: float
     half_width: float
@@ -232,15 +229,11 @@ class Interval:
 
 
 def interval(values: Sequence[float]) -> Interval:
-    """Return Student's 95 % interval of the mean of independent values, such as one for each seed.
+    """Return Student's 95 % interval of the mean of two or more independent values, such as one for each seed.
 
     Needs SciPy, which comes with scikit-learn.
     """
-    if not values:
-        raise ValueError("values: none; give at least one")
     n = len(values)
-    if n == 1:
-        return Interval(mean=values[0], half_width=math.inf)
     width = import_module("scipy.special").stdtrit(n - 1, 0.975) * stdev(values) / math.sqrt(n)
     return Interval(mean=fmean(values), half_width=float(width))
 

@@ -136,7 +136,7 @@ def test_dropout_is_drawn_by_place_where_it_can_be(tmp_path):
     save_config(tmp_path, "gpt2", resid_pdrop=0.2, embd_pdrop=0.1)
     layers = Layers(build_model(model_config(tmp_path), 1), seed=3)
     found = [[m for m in layers.build(n).modules() if isinstance(m, KeyedDropout)] for n in range(2)]
-    assert [[m.rate for m in modules] for modules in found] == [[0.1], [0.1, 0.2, 0.2]]
+    assert [[m.p for m in modules] for modules in found] == [[0.1], [0.1, 0.2, 0.2]]
 
 
 def test_settings_that_do_not_suit_the_model_are_refused(tmp_path):

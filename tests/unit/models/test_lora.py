@@ -77,20 +77,8 @@ def test_adapters_are_drawn_from_the_generator_given():
     assert torch.equal(drawn[0]["first"].down, drawn[1]["first"].down)
 
 
-def test_dropout_is_for_training_alone():
-    layer = LowRank(nn.Linear(6, 6), 2, 4, dropout=0.5)
-    with torch.no_grad():
-        layer.up.fill_(1.0)
-    x = torch.ones(1, 6)
-    assert not torch.equal(layer(x), layer(x))
-    layer.eval()
-    assert torch.equal(layer(x), layer(x))
-
-
 def test_what_cannot_be_adapted_is_refused():
     with pytest.raises(ValueError, match="third"):
         adapt(model(), {"first", "third"}, 2, 4)
     with pytest.raises(ValueError, match="rank = 7: use 1 to 6"):
         LowRank(nn.Linear(6, 8), 7, 4)
-    with pytest.raises(ValueError, match="dropout"):
-        LowRank(nn.Linear(6, 8), 2, 4, dropout=1.0)

@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
-from torch.nn import functional
 
 from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.engines.layers.models.huggingface import from_path
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.models.transformer import GPT, Encoder, LayeredModel, LayerSpec, keep_attributes
+from elaswave.engines.layers.pipeline.modules import as_argument
 from elaswave.errors import ConfigError
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
@@ -25,9 +25,7 @@ from elaswave.errors import ConfigError
 class LowRank(nn.Module):
     """A frozen linear layer, plus a trained product of two thin matrices, `up` and `down`, which begins at zero."""
 
-    def __init__(
-        self, base: nn.Linear, rank: int, alpha: float, dropout: float = 0.0, generator: torch.Generator | None = None
-    ) -> None:
+    def __init__(self, base: nn.Linear, rank: int, alpha: float, generator: torch.Generator | None = None) -> None:
         """Freeze `base`, and add the two thin matrices.
 
         Their product is multiplied by alpha / rank; `generator` draws `down`.
@@ -35,19 +33,16 @@ class LowRank(nn.Module):
         super().__init__()
         if not 1 <= rank <= (rank_max := min(base.weight.shape)):
             raise ValueError(f"rank = {rank}: use 1 to {rank_max} for a layer of {tuple(base.weight.shape)}")
-        if not 0 <= dropout < 1:
-            raise ValueError(f"dropout = {dropout}: must be from 0 to below 1")
         keep_attributes(base, self)
         self.base = base.requires_grad_(False)
         self.scale = alpha / rank
-        self.dropout = dropout
         weight = base.weight
         self.down = nn.Parameter(torch.empty(rank, weight.shape[1], dtype=weight.dtype, device=weight.device))
         nn.init.normal_(self.down, std=1 / math.sqrt(weight.shape[1]), generator=generator)
         self.up = nn.Parameter(torch.zeros(weight.shape[0], rank, dtype=weight.dtype, device=weight.device))
 
     def forward(self, x: Tensor) -> Tensor:  # (..., in) -> (..., out)
-        thin = functional.dropout(x, self.dropout, self.training) @ self.down.T
+        thin = x @ self.down.T
         return self.base(x) + self.scale * (thin @ self.up.T)
 
     @property
@@ -65,12 +60,7 @@ class LowRank(nn.Module):
 
 
 def adapt(
-    model: nn.Module,
-    targets: Collection[str],
-    rank: int,
-    alpha: float,
-    dropout: float = 0.0,
-    generator: torch.Generator | None = None,
+    model: nn.Module, targets: Collection[str], rank: int, alpha: float, generator: torch.Generator | None = None
 ) -> dict[str, LowRank]:
     """Freeze a model, and add adapters to linear layers whose names end in one of `targets`; returns them by name."""
     model.requires_grad_(False)
@@ -83,9 +73,8 @@ def adapt(
         raise ValueError(f"targets: no linear layer is called {' or '.join(missing)}")
     adapters = {}
     for name, layer in chosen.items():
-        adapters[name] = LowRank(layer, rank, alpha, dropout, generator)
-        parent, _, last = name.rpartition(".")
-        setattr(model.get_submodule(parent), last, adapters[name])
+        adapters[name] = LowRank(layer, rank, alpha, generator)
+        model.set_submodule(name, adapters[name])
     return adapters
 
 
@@ -133,8 +122,8 @@ class PretrainedModel:
         """
         if not self._config.adapter_rank:
             return self._model.loss_sum(output, targets)
-        *parts, earlier_penalty = output
-        return self._model.loss_sum(_as_argument(parts), targets) + earlier_penalty.float().sum() * targets.numel()
+        *parts, all_penalties = output
+        return self._model.loss_sum(as_argument(tuple(parts)), targets) + all_penalties.float().sum() * targets.numel()
 
     def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
@@ -179,7 +168,7 @@ class Adapted(nn.Module):
     def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
         """Return the layer's activations, followed by the penalty of all layers up to this one, (1,)."""
         *parts, earlier_penalty = (x, None) if self.first else x
-        output = self.layer(_as_argument(parts))
+        output = self.layer(as_argument(tuple(parts)))
         parts = list(output) if isinstance(output, tuple | list) else [output]
         has_penalty = self.training and self._strength and self._adapters  # it is no part of a held-out loss
         own_penalty = self._penalty() if has_penalty else parts[0].new_zeros(1)
@@ -227,10 +216,6 @@ def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = fro
             if not parameter.requires_grad and parameter not in excepted:
                 delattr(part, name)
                 part.register_buffer(name, parameter.detach())
-
-
-def _as_argument(parts: Sequence[Any]) -> Any:
-    return parts[0] if len(parts) == 1 else tuple(parts)
 
 
 KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(

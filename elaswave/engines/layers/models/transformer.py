@@ -16,7 +16,7 @@ from elaswave.errors import ConfigError
 
 
 class MaskSource(Protocol):
-    """Draws masks that depend on (seed, step, sample, layer, site) and the element, never on rank or call count."""
+    """Draws masks that depend on seed, step, sample and the place in the model, never on rank or earlier batches."""
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
         """Return a bool mask of `shape`, true with probability `keep`; dimension 0 runs over the samples."""
@@ -47,14 +47,10 @@ class KeyedDropout(StreamUser, nn.Dropout):
         vars(keyed).update(vars(dropout), layer=layer, site=site)
         return keyed
 
-    @property
-    def rate(self) -> float:
-        return self.p
-
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # type: ignore[override]  # (batch, ...)
-        if self.rate == 0.0 or not self.training or self.streams is None:
+        if self.p == 0.0 or not self.training or self.streams is None:
             return x
-        keep = 1.0 - self.rate
+        keep = 1.0 - self.p
         mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)
         return _Masked.apply(x, copy_to_device(mask, x.device), 1.0 / keep if keep else 0.0)
 
@@ -90,8 +86,7 @@ def use_keyed_dropouts(model: nn.Module, layer: int) -> None:
     """Replace a module's plain dropouts with ones whose masks depend on sample and position."""
     dropouts = [(name, module) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0]
     for site, (name, dropout) in enumerate(dropouts):
-        parent, _, last = name.rpartition(".")
-        setattr(model.get_submodule(parent), last, KeyedDropout.in_place_of(dropout, layer, site))
+        model.set_submodule(name, KeyedDropout.in_place_of(dropout, layer, site))
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,16 +209,17 @@ class GPT:
     """Predicts the next token; `tied` in the config shares the token embedding with the output."""
 
     parts: tuple[Callable[..., nn.Module], ...] = (Embedding, Block, Head)
+    is_always_tied = False
 
     def __init__(self, config: Model) -> None:
         self._config = config
-        self._tied = config.tied
 
     def layers(self) -> list[LayerSpec]:
         """Return embedding, blocks and head, from (batch, sequence) int64 to logits (batch, positions, vocabulary)."""
         config = self._config
         embedding, block, head = self.parts
-        first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if self._tied else ({}, {})
+        is_tied = config.tied or self.is_always_tied
+        first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if is_tied else ({}, {})
         return [
             LayerSpec(partial(build_initialised, embedding, config), ties=first, name="embedding"),
             *(
@@ -273,7 +269,4 @@ class Encoder(GPT):
     """A model that restores masked tokens."""
 
     parts = (MaskedEmbedding, EncoderBlock, MaskedHead)
-
-    def __init__(self, config: Model) -> None:
-        super().__init__(config)
-        self._tied = True
+    is_always_tied = True

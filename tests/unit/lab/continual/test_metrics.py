@@ -38,7 +38,6 @@ def test_intervals():
     found = interval([0.1, 0.2, 0.3, 0.4, 0.5])
     assert found.mean == pytest.approx(0.3)
     assert found.half_width == pytest.approx(2.7764 * math.sqrt(0.025) / math.sqrt(5), rel=1e-4)
-    assert interval([0.5]).half_width == math.inf
     assert paired([0.3, 0.5], [0.1, 0.1]).mean == pytest.approx(0.3)
-    with pytest.raises(ValueError, match="at least one"):
-        interval([])
+    with pytest.raises(ValueError, match="at least two"):
+        interval([0.5])
