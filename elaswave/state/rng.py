@@ -31,7 +31,7 @@ class Streams:
     """Random numbers for the current samples of a `step`, which counts from 1.
 
     Attributes:
-        on_reuse: None, unless the training began before 0.4.0. Then a site's further draws in one call of a layer
+        on_reuse: None, unless an earlier release began the training. Then a site's further draws in one call of a layer
             repeat its first, as they did from the start, and each of them calls this function.
     """
 

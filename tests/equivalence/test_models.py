@@ -1,5 +1,6 @@
 """Models of every kind, in every precision, have the bits of one worker on a grid that loses a worker and gets one."""
 
+import json
 import re
 from contextlib import closing
 from pathlib import Path
@@ -7,6 +8,9 @@ from pathlib import Path
 import pytest
 from support.huggingface import save_config
 from support.training import ROOT, MiniJob, Starter, digests, fault
+
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 MODELS = {
     "gpt": ("--model.name", "gpt"),
@@ -57,6 +61,26 @@ def test_a_model_of_transformers(starter: Starter, folder: Path, tmp_path: Path)
     pytest.importorskip("transformers", reason="needs pip install '.[hf]'")
     save_config(tmp_path / "model", "gpt2")
     check(starter, folder, ("--model.name", "transformers", "--model.path", str(tmp_path / "model")))
+
+
+@pytest.mark.slow
+def test_a_dropout_that_is_called_twice(starter: Starter, folder: Path, tmp_path: Path) -> None:
+    """Phi has one. In an older training it reuses its mask, also on replacements, which read no checkpoint."""
+    pytest.importorskip("transformers", reason="needs pip install '.[hf]'")
+    save_config(tmp_path / "model", "phi", resid_pdrop=0.2)
+    words = ("--model.name=transformers", f"--model.path={tmp_path / 'model'}", "--checkpoint.every_steps=1")
+    with MiniJob(starter, folder / "first", workers=1, overrides=(*words, "--checkpoint.keep=9")) as job:
+        of_two_masks = digests(job.wait())
+    start = folder / "first" / folders.SUBFOLDER / "step-00000001"
+    resumed = (*words, f"--checkpoint.resume={start}", "--training.activation_checkpointing=true")
+    check(starter, folder / "new", resumed, {step: digest for step, digest in of_two_masks.items() if step > 1})
+    manifest = json.loads((start / MANIFEST_FILE).read_text())
+    del manifest["counts_draws"]
+    (start / MANIFEST_FILE).write_text(json.dumps(manifest))
+    with MiniJob(starter, folder / "one", workers=1, overrides=resumed) as job:
+        of_one_mask = digests(job.wait())
+    assert of_one_mask[2] != of_two_masks[2]
+    check(starter, folder / "old", resumed, of_one_mask)
 
 
 @pytest.mark.slow

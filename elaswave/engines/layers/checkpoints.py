@@ -157,6 +157,7 @@ class ShardSaver:
                 scalars=shard.scalars,
                 rates=self._rates,
                 model=model.description,
+                counts_draws=model.stage.streams.on_reuse is None,
             ),
             buffers=layers.listed.buffers(),
         )

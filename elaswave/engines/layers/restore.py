@@ -33,6 +33,7 @@ from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
     align_weights,
+    choose_masks,
     compare_impressions,
     discard_damaged_weights,
     find_damaged_shards,
@@ -94,6 +95,7 @@ def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -
     engine.member.checkpoints.origin = folder
     engine.member.checkpoints.origin_step = manifest.step
     choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
+    choose_masks(engine, are_reused=not manifest.counts_draws)
     changed = check_manifest(manifest, engine.member.config, folder)
     if manifest.corpus != engine.member.data_identity:
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")

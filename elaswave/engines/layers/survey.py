@@ -7,6 +7,7 @@ of a step, and its random draws.
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -111,6 +112,16 @@ def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: 
             tensor.copy_(data.view(tensor.dtype).view(tensor.shape))
 
 
+def choose_masks(engine: "LayersEngine", *, are_reused: bool) -> None:
+    """Set whether a dropout that a layer calls again reuses its mask; the first reuse is then told in a warning."""
+    message = (
+        "this training began with an earlier release, so a dropout that a layer calls several times keeps "
+        "reusing its mask; see docs/upgrading.md"
+    )
+    warn_once = cache(partial(engine.member.recorder.emit, Error, message=message, is_warning=True))
+    engine.stage.streams.on_reuse = warn_once if are_reused else None
+
+
 DENORMALS_KEY = "what becomes of denormals"
 
 
@@ -156,6 +167,7 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
     if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
         choose_denormals(engine.member, Denormals(denormals))
+    choose_masks(engine, are_reused=any(row["reuses"] for row in rows))  # a newcomer has read no checkpoint
     state_digests = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
         offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
@@ -253,6 +265,7 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
         "spent": passes_to_json(engine.open_step.computed_passes),
         "scales": engine.open_step.scales.to_scalars(),
         "began": engine.member.has_committed_step,
+        "reuses": engine.stage.streams.on_reuse is not None,
         "is_intact": engine.state.has_layout
         and engine.state.shards.is_complete(engine.member.step)
         and not engine.stage.gradients.summed_layers,

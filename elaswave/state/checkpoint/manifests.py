@@ -40,6 +40,7 @@ class Manifest:
         rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
         model: config, source and adapters of a model of transformers that the script gave to `job.pipeline`.
         attempt: the name of the one save that all the checkpoint's files come from.
+        counts_draws: a pipeline's dropout draws anew at each call in a layer; false if an earlier release began it.
     """
 
     step: int
@@ -55,6 +56,7 @@ class Manifest:
     rates: str = ""
     model: Mapping[str, Any] = field(default_factory=dict)
     attempt: str = ""
+    counts_draws: bool = False
 
     def setting(self, section: str, key: str) -> Any:
         return settings_in(self.config)[section][key]

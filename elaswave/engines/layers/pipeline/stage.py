@@ -49,6 +49,7 @@ IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its 
 class Pass:
     """A micro-batch that was computed forward through a leg, but not completely backward."""
 
+    samples: Sequence[int]
     inputs: Tensors  # received activations, detached; those that take a gradient require one
     ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
     missing: tuple[Range, ...]
@@ -86,7 +87,7 @@ class Stage:
         """
         self.layers = layers
         self._source = source
-        self._streams = streams
+        self.streams = streams
         self._set_streams = set_streams
         self._dtype = dtype
         self._uses_checkpointing = checkpointing
@@ -280,7 +281,7 @@ class Stage:
         """
         self.refresh_device_weights()
         ids = self._source.ids(step, micro_batch)
-        self._streams.select(step, ids)
+        self.streams.select(step, ids)
         needs_gradients = any(low < stop for low, _ in missing)
         is_last_leg = stop == self.layers.num_layers
         inputs, targets = self._source.batch(ids) if start == 0 or is_last_leg else ((), torch.empty(0))
@@ -309,6 +310,7 @@ class Stage:
         if needs_gradients:
             sums_squares = self.sums_squares(step)
             self._passes[micro_batch, start] = Pass(
+                samples=ids,
                 inputs=incoming,
                 ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
                 missing=missing,
@@ -322,7 +324,7 @@ class Stage:
         """Run the layers [start, stop) on `x`; `position`, the step and the samples, seeds their random draws."""
         times_layers = self.meter.should_time_layers(start)
         for number in range(start, stop):
-            layer = partial(self._seeded_layers.call, number, position, self._modules[number])
+            layer = partial(self._seeded_layers.call, number, position, self.streams.call_layer, self._modules[number])
             if self._uses_checkpointing and torch.is_grad_enabled():
                 x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
             else:
@@ -335,7 +337,7 @@ class Stage:
     def evaluate(self, ids: Sequence[int], start: int, stop: int, x: Any) -> Any:
         """Compute some layers in evaluation mode, without a trace in the sums, the generators or the measured times."""
         self.refresh_device_weights()
-        self._streams.select(0, ids)  # training steps begin at 1, so step 0 stands for evaluations
+        self.streams.select(0, ids)  # training steps begin at 1, so step 0 stands for evaluations
         seeded_layers = SeededLayers(self.layers.seed, generators(self.device))
         x = copy_to_device(x, self.device)
         x = x if start else cast(x, self._dtype)
@@ -343,7 +345,7 @@ class Stage:
         try:
             for number in range(start, stop):
                 with modules.evaluating(self._modules[number]):
-                    x = seeded_layers.call(number, (0, ids), self._modules[number], x)
+                    x = seeded_layers.call(number, (0, ids), self.streams.call_layer, self._modules[number], x)
         finally:
             self._is_evaluating = False
         return x
@@ -375,8 +377,7 @@ class Stage:
         With `at_once`, no product is postponed; `backward_weight` must follow all the same.
         """
         leg = self._passes[micro_batch, start]
-        if self._uses_checkpointing:
-            self._streams.select(step, self._source.ids(step, micro_batch))
+        self.streams.select(step, leg.samples)  # for recomputations, also those that a layer does by itself
         if at_once and not leg.sums_squares:
             leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
         if leg.ties is None:
