@@ -63,7 +63,6 @@ class JsonlSink:
         self._waiting: deque[bytes] = deque(maxlen=WAITING_MAX)
         self._unwritten = b""  # bytes that were taken from `_waiting`, but are not yet in the file
         self.path: Path | None = None
-        self.dropped = 0
 
     def open(self, run_folder: Path, node_id: str) -> None:
         """Write the waiting events and all later ones to the file of a node; it may be another one than before."""
@@ -85,27 +84,24 @@ class JsonlSink:
         try:
             line = _encode(event).encode() + b"\n"
         except Exception as error:  # an error in telemetry must not end the training
-            self.dropped += 1
             self._complain(error)
             return
-        self.dropped += self._is_closed or len(self._waiting) == WAITING_MAX  # a full queue drops its oldest event
         if self._is_closed:
             return
         if self._worker_id is not None and self._rank is None:
             self._worker_id = event.get("worker_id", self._worker_id)  # the fork of a spare has an id of its own
             self._rank = event.get("rank")
-        self._waiting.append(line)
+        self._waiting.append(line)  # a full queue drops its oldest event
         if self._folder is not None:
             background.write(self, self._write_waiting, waits=event.get("kind") != Kind.SPAN)
         if event.get("kind") == Kind.FAULT:  # it may be this process's last
             background.flush()
 
     def close(self) -> None:
-        """Write the waiting events, and close the file. What can't be written counts as `dropped`."""
+        """Write the waiting events, and close the file. What can't be written is lost."""
 
         def finish() -> None:
             self._write_waiting()
-            self.dropped += len(self._waiting)
             self._waiting.clear()
             self._close_file()
 
@@ -143,8 +139,7 @@ class JsonlSink:
         self._has_final_name = self._node_id is not None or isinstance(rank, int)
 
     def _close_file(self) -> None:
-        """Close the file; lines that were only partly written, or not at all, count as `dropped`."""
-        self.dropped += self._unwritten.count(b"\n")
+        """Close the file; lines that were only partly written, or not at all, are lost."""
         self._unwritten = b""
         if self._fd is not None:
             os.close(self._fd)
@@ -166,7 +161,6 @@ class Follower:
 
     def __init__(self, run_folder: str | Path) -> None:
         self.run_folder = Path(run_folder)
-        self.bad_lines = 0  # complete lines that were not JSON objects
         self._offsets: dict[tuple[int, int], int] = {}  # bytes read so far, by each file's (device, inode)
 
     def poll(self) -> list[dict[str, Any]]:
@@ -214,15 +208,12 @@ class Follower:
             return None
         end = data.rfind(b"\n") + 1
         if not end and len(data) == CHUNK_BYTES:  # no event is this long: skip the garbage
-            self.bad_lines += 1
             self._offsets[key] = start + len(data)
             return []
         if not end:
             return None
         self._offsets[key] = start + end
-        events, num_bad_lines = parse_lines(data[:end])
-        self.bad_lines += num_bad_lines
-        return events
+        return parse_lines(data[:end])[0]
 
 
 def parse_lines(data: bytes) -> tuple[list[dict[str, Any]], int]:

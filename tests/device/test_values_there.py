@@ -40,8 +40,7 @@ def test_a_capture_waits_for_nothing_and_needs_few_reads():
         capture = own.capture()
         assert pretend.counts().waits == waits
         if step % 2:
-            assert capture.needs_device
-            assert len(capture.pending_reads()) <= 4
+            assert 0 < len(capture.pending_reads()) <= 4
             finish_reads(capture.pending_reads())
             held.apply(capture.encode())
             own.commit(capture)

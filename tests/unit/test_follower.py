@@ -32,11 +32,10 @@ def test_a_torn_line_waits_for_its_end(tmp_path):
     assert [event["t"] for event in follower.poll()] == [2]
 
 
-def test_lines_that_are_no_events_are_counted(tmp_path):
+def test_lines_that_are_no_events_are_skipped(tmp_path):
     follower = Follower(tmp_path)
     append(tmp_path / "events" / "rank-0-a.jsonl", 'rubbish\n[1]\n\n{"t": 1}\n{"t": "x"}\n')
     assert len(follower.poll()) == 2
-    assert follower.bad_lines == 2
 
 
 def test_a_long_file_is_read_in_bounded_pieces(tmp_path, monkeypatch):

@@ -59,14 +59,13 @@ def test_no_event_makes_no_file(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_full_disk_is_counted_and_said_once(tmp_path, capsys):
+def test_a_full_disk_is_said_once(tmp_path, capsys):
     (tmp_path / "events").mkdir()
     (tmp_path / "events" / "node-n.jsonl").symlink_to("/dev/full")
     sink = JsonlSink(tmp_path, node_id="n")
     for _ in range(3):
         sink.emit({"t": 1.0, "kind": "view"})
     sink.close()
-    assert sink.dropped == 3
     assert capsys.readouterr().err.count("events may be lost") == 1
 
 
@@ -75,7 +74,7 @@ def test_an_unwritable_folder_does_not_raise(tmp_path, capsys):
     sink = JsonlSink(tmp_path, worker_id="abc")
     sink.emit({"t": 1.0, "kind": "view"})
     sink.close()
-    assert sink.dropped == 1
+    assert "events may be lost" in capsys.readouterr().err
 
 
 def test_a_line_that_a_full_disk_has_cut_is_completed(tmp_path, monkeypatch, capsys):
@@ -94,9 +93,7 @@ def test_a_line_that_a_full_disk_has_cut_is_completed(tmp_path, monkeypatch, cap
     monkeypatch.undo()
     sink.emit({"t": 2.0, "kind": "view"})
     sink.close()
-    follower = Follower(tmp_path)
-    assert [event["t"] for event in follower.poll()] == [1.0, 2.0]
-    assert (sink.dropped, follower.bad_lines) == (0, 0)
+    assert [event["t"] for event in lines(tmp_path / "events" / "node-n.jsonl")] == [1.0, 2.0]
 
 
 def test_values_that_json_does_not_know_are_written_as_text(tmp_path):
@@ -108,7 +105,6 @@ def test_values_that_json_does_not_know_are_written_as_text(tmp_path):
     sink.close()
     (event,) = lines(tmp_path / "events" / "node-n.jsonl")
     assert event["message"] == "/x"
-    assert sink.dropped == 1
 
 
 def test_after_close_events_are_dropped_quietly(tmp_path, capsys):
@@ -116,7 +112,9 @@ def test_after_close_events_are_dropped_quietly(tmp_path, capsys):
     sink.close()
     sink.close()
     sink.emit({"t": 1.0, "kind": "view"})
-    assert sink.dropped == 1
+    assert background.flush()
+    assert list(tmp_path.iterdir()) == []
+    assert not capsys.readouterr().err
 
 
 def test_needs_exactly_one_identity(tmp_path):
@@ -156,4 +154,3 @@ def test_stalled_storage_is_waited_for_once_and_gets_the_newest_events_later(tmp
         assert wait.call_count == 1
     sink.close()
     assert [event["t"] for event in Follower(tmp_path).poll()] == [*range(50, 150)]
-    assert sink.dropped == 50

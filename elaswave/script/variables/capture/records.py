@@ -207,10 +207,6 @@ class Capture:
         """
         return [path for path, change in self.changes.items() if change is not None and not _is_unchanged(change)]
 
-    @property
-    def needs_device(self) -> bool:
-        return any(copy.block is not None for copy in self._copies)
-
     def pending_reads(self) -> list[PendingRead]:
         """Return the blocks on devices that must reach the host before `encode`, each with its receiving function."""
         return [(copy.block, copy.receive) for copy in self._copies if copy.block is not None]
