@@ -4,7 +4,7 @@ import glob
 import os
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
 from types import FrameType
@@ -36,6 +36,18 @@ def module_of(kind: type) -> str:
     if type(module) is str:
         return module
     return type.__repr__(kind).removeprefix("<class '").rpartition(".")[0]  # a type in C has it in its name
+
+
+def name_of(function: object) -> str:
+    """Return the qualified name of a function, or the name of a callable object's class."""
+    return getattr(function, "__qualname__", type(function).__name__)
+
+
+def stack_from(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame, and then its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
 
 
 def behind_relays(frame: FrameType, is_relay: Callable[[FrameType], bool]) -> FrameType:

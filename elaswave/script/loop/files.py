@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base.files import write_file
 from elaswave.base.log import worker_log
+from elaswave.base.user_code import name_of
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, name_of, try_write
+from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, try_write
 from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
 from elaswave.script.loop.succession import as_successor

@@ -15,6 +15,7 @@ from typing import Any
 
 from elaswave.base.clock import Deadline
 from elaswave.base.files import write_file
+from elaswave.base.user_code import name_of
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.member import Member
 from elaswave.errors import ElasWaveError, LaunchError, PeerLost
@@ -25,10 +26,6 @@ from elaswave.script.loop.succession import as_successor
 FOLDER = "on_main"  # in the run folder
 POLL_S = 0.02
 ANOTHER_HAS_FAILED = "another worker has failed in job.on_main"
-
-
-def name_of(work: Callable[[], Any]) -> str:
-    return getattr(work, "__qualname__", type(work).__name__)
 
 
 def try_write(write: Callable[[Path], None], path: Path) -> str:

@@ -5,12 +5,13 @@ Otherwise the job needs all its ranks, and saves and ends if it can't have them.
 """
 
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import dataclass
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from elaswave.base import omissions
+from elaswave.base.user_code import stack_from
 from elaswave.errors import NotElastic
 from elaswave.script.uses.scopes import scope_of
 from elaswave.script.uses.taint import IsMonitored, first_escape
@@ -78,7 +79,7 @@ class Steering:
             is_of_metric: a metric object makes the call.
         """
         is_monitored = is_of_metric and self.monitors_metric_object
-        key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in _stack(frame))
+        key = call, is_monitored, *((id(caller.f_code), caller.f_lasti) for caller in stack_from(frame))
         if key in self._sites:
             return self._sites[key]
         site = Site(call, "a monitor of Lightning" if is_monitored else "a line that can't be read")
@@ -144,7 +145,7 @@ class Steering:
             return True
         if not (loop.ranks.size or loop.ranks.sharded.size):
             return loop.member.step < loop.epochs.last_step and not loop.status.is_left
-        for caller in _stack(frame):
+        for caller in stack_from(frame):
             if (scope := scope_of(caller.f_code)) is not None and scope.loops_around(caller.f_lineno):
                 return True
             if caller.f_code.co_name == "<module>":
@@ -154,9 +155,3 @@ class Steering:
     def _are_alike(self, values: Collection[Any]) -> bool:
         with self._loop.replay.unrecorded():
             return len({states.as_text(value, sys.maxsize) for value in values}) <= 1
-
-
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code, module_of
+from elaswave.base.user_code import is_user_code, module_of, stack_from
 from elaswave.state import rng
 from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
@@ -78,13 +78,7 @@ def is_of_product(module: Any) -> bool:
 def frames_above(depth: int) -> Iterator[types.FrameType]:
     """Return an iterator over the frame that is `depth` calls above the caller, and then that frame's callers."""
     SCRIPT_VARIABLES.check()
-    return _callers(sys._getframe(depth + 1))
-
-
-def _callers(frame: types.FrameType | None) -> Iterator[types.FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+    return stack_from(sys._getframe(depth + 1))
 
 
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:

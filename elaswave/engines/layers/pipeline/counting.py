@@ -13,6 +13,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import copy_to_device, fetch
+from elaswave.base.user_code import name_of
 from elaswave.errors import ConfigError, NumericsError
 
 IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another
@@ -192,10 +193,6 @@ def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
     if once == 0 or not math.isfinite(once) or not math.isfinite(twice):
         return None
     return abs(twice / once - 1) < 1e-3
-
-
-def name_of(loss: object) -> str:
-    return getattr(loss, "__qualname__", type(loss).__name__)
 
 
 NAMED_MAX = 8
