@@ -27,6 +27,7 @@ from elaswave.engines.deepspeed.state import (
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders, storage
+from elaswave.state.checkpoint.export import MODEL_FILE
 from elaswave.state.checkpoint.folders import Outcome, is_whole_archive
 from elaswave.state.checkpoint.manifests import RESUME_SETTING
 from elaswave.state.checkpoint.tensors import pieces
@@ -225,7 +226,6 @@ def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> L
 # start. So the newest complete one is taken here.
 
 LATEST_FILE = "latest"  # contains the name of the newest checkpoint
-MODEL_FILE = "mp_rank_00_model_states.pt"
 RANK_FILES = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{}_mp_rank_00_optim_states.pt")
 """Files of a rank, in fp32 and in bf16."""
 

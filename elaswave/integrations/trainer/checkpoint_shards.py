@@ -15,6 +15,7 @@ from elaswave.base.log import log
 from elaswave.errors import NotElastic
 from elaswave.state.checkpoint import folders, remote
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
+from elaswave.state.checkpoint.updates import WRITING_MARK
 
 SHARDS_FOLDER = "pytorch_model_fsdp_elaswave"
 """The folder in a checkpoint that has the shards.
@@ -23,7 +24,6 @@ Its prefix makes the plain Trainer refuse the checkpoint; otherwise that would r
 """
 FOREIGN_SHARDS = ("global_step*", "optimizer_0", "optimizer.bin")
 UNFINISHED = ".step-*"  # see `folders.unfinished_path`
-WRITING_MARK = ".elaswave-unfinished"  # an empty folder, which uploads leave out
 
 
 def shards_in(checkpoint: str | os.PathLike[str] | None) -> Path | None:

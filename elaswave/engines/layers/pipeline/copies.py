@@ -17,6 +17,7 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 from torch.overrides import TorchFunctionMode
 
+from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.errors import ConfigError
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.numerics.digests import digest_of_all
@@ -269,7 +270,6 @@ def digest_of_tensor(tensor: torch.Tensor) -> str:
 # large buffers less and less often.
 
 SMALL_BYTES = 1 << 12  # comparing this many bytes takes no longer than the call itself
-ALIGNMENT = 64
 
 
 class _WatchedBuffer(NamedTuple):

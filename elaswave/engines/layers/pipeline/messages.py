@@ -8,6 +8,7 @@ from math import prod
 
 import torch
 
+from elaswave.base.tensor_blocks import ALIGNMENT
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.state.mapped_tensors import bytes_of
 
@@ -19,7 +20,6 @@ DTYPES = (
 )  # fmt: skip
 TENSORS_MAX = 16
 DIMS_MAX = 8
-ALIGNMENT = 64
 HEADER_WORDS = 2 + TENSORS_MAX * (3 + DIMS_MAX)
 SENT_AT = HEADER_WORDS - 1  # index of the header's word with the time of sending
 PAYLOAD_BYTES_MAX = 1 << 34
