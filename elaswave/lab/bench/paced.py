@@ -22,12 +22,12 @@ class Device:
     """The simulated device that a worker's layers wait for. Its slowdowns multiply the layers' time."""
 
     def __init__(self) -> None:
-        self.clock_slowdown = 1.0
+        self.clock_slowdown: Callable[[], float] = lambda: 1.0
         self.straggler_slowdown = 1.0
 
     def sleep_until_done(self, began_s: float, work_s: float) -> None:
         """Sleep until work that began at `began_s` (monotonic) has taken `work_s` seconds, times the slowdowns."""
-        left_s = began_s + work_s * self.clock_slowdown * self.straggler_slowdown - time.monotonic()
+        left_s = began_s + work_s * self.clock_slowdown() * self.straggler_slowdown - time.monotonic()
         if left_s > 0:
             time.sleep(left_s)
 

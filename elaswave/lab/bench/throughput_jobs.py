@@ -15,9 +15,10 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from elaswave.config import Config, DvfsBackend, Schedule, from_mapping, load_command
+from elaswave.config import Config, Schedule, from_mapping, load_command
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.dvfs.build import Simulated
+from elaswave.engines.layers.governor import Governor
+from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import paced
@@ -168,17 +169,24 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
 def _train(config: Config) -> None:
     """Train as one worker of a timed job, with layers that sleep for their time on the simulated device."""
-    if config.dvfs.backend is DvfsBackend.SIMULATED:  # all contenders' layers take equally long at the nominal clock
-        device = Simulated(config.dvfs)
-        paced.DEVICE.clock_slowdown = device.profile.slowdown(device.range_mhz(0)[-1])
     with join(config) as job:
         model = job.pipeline(paced.OnDevice(config.model, backward=1), paced.Numbers(config))
+        _follow_clock(layers_of(job).governor)
         model.stage.backward_weight = _at_pace(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for attempt in job.attempts():
             with attempt:
                 model.forward_backward(attempt.micro_batches)
                 optimizer.step()
+
+
+def _follow_clock(governor: Governor) -> None:
+    """Make the layers' time follow the governor's clock, and nothing else of a pass.
+
+    The throttle would also stretch Python's time and the waits for a core, and only for the contender with DVFS.
+    """
+    governor.throttled = lambda mark_part, device: mark_part
+    paced.DEVICE.clock_slowdown = lambda: governor.slowdown
 
 
 def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:
