@@ -3,10 +3,7 @@
 import argparse
 import importlib.util
 import json
-import os
 import re
-import subprocess
-import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +15,7 @@ from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
 from elaswave.lab.bench.accelerator_strain import STRAINS
+from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.lab.playback import setup
 from elaswave.launch.launch_settings import free_port
@@ -186,23 +184,7 @@ class Checks:
 
         Raises BenchError if the process fails, or exceeds its own timeout or the bench's.
         """
-        variables = {**os.environ, **environment}
-        timeout_s = min(PART_S, self._deadline.left_s())
-        try:
-            done = subprocess.run(
-                [sys.executable, *words],
-                cwd=cwd,
-                env=variables,
-                capture_output=True,
-                text=True,
-                timeout=timeout_s,
-                check=False,
-            )
-        except subprocess.TimeoutExpired as late:
-            raise BenchError(f"{' '.join(words)}: not done in {timeout_s:.0f} s") from late
-        if done.returncode:
-            raise BenchError(f"{' '.join(words)} ended with {done.returncode}:\n{(done.stdout + done.stderr)[-4000:]}")
-        return done.stdout
+        return run_python(" ".join(words), words, min(PART_S, self._deadline.left_s()), cwd, **environment)
 
     # -- in jobs -----------------------------------------------------------------------------------------------
 

@@ -4,13 +4,11 @@ The jobs are those of `light_nodes`.
 """
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 
 from elaswave.control.detector import Timeouts
-from elaswave.errors import BenchError
 from elaswave.lab.bench import light_nodes
+from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.light_nodes import CALM_S, CROWDED_NODES, Case
 from elaswave.lab.bench.result import Measured, Target, at_most, holds, spread
 
@@ -41,12 +39,9 @@ def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[s
     The job is one of `light_nodes`, and the cases follow one another in it.
     """
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
-    command = [sys.executable, "-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
-    timeout_s = 2 * light_nodes.TIMEOUT_S * len(cases)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
-    if done.returncode:
-        raise BenchError(f"the job of {ranks} light workers ended with {done.returncode}:\n{done.stderr[-4000:]}")
-    lines = zip(cases, done.stdout.splitlines(), strict=True)
+    words = ["-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
+    output = run_python(f"the job of {ranks} light workers", words, 2 * light_nodes.TIMEOUT_S * len(cases))
+    lines = zip(cases, output.splitlines(), strict=True)
     return {contender_name(case, ranks): json.loads(line)[case] for case, line in lines}
 
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import BenchError
+from elaswave.lab.bench.train import ON_LOOPBACK
 from elaswave.launch import bootstrap
 
 LEAD_S = 0.025  # from the parent's word until all ranks start: long enough for each of them to be awake and sleeping
@@ -129,7 +130,7 @@ STORE = "ELASWAVE_BENCH_STORE"  # environment variable: the file by which a cont
 def store(**more: str) -> Iterator[Mapping[str, str]]:
     """Provide a file store through which a contender's ranks meet; yield their environment, with `more` in it."""
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
-        yield {STORE: f"file://{folder}/store", "GLOO_SOCKET_IFNAME": "lo", **more}
+        yield {STORE: f"file://{folder}/store", **ON_LOOPBACK, **more}
 
 
 def connect(rank: int, world: int) -> None:

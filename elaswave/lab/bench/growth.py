@@ -8,10 +8,7 @@ and `worker_costs`.
 import argparse
 import importlib.util
 import json
-import os
 import resource
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -22,13 +19,14 @@ from statistics import median
 from typing import Any
 
 from elaswave.cli.arguments import int_at_least
-from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench import control_costs, long_runs, worker_costs
+from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.long_run_scripts import FRONT_ENDS
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, gathered, spread, summary
+from elaswave.lab.bench.worker_costs import meter_path, read_meters
 from elaswave.run.monitor.history import config_toml
 
 TIMES = 10
@@ -40,7 +38,6 @@ STEPS_APART = 30  # between two losses of a worker in the jobs whose events are 
 TEXT_BYTES = 4 << 20
 COMMANDS = {"report": ("report",), "check": ("check", "--live"), "top": ("top", "--once")}
 TIMEOUT_S = 600.0
-METERS = "meters"
 NOTES = {
     "size": "cpu_s: of all processes; mib: on top of what a process has before it begins",
     "length": f"resume_s, replacement_s: to the first new step, with {long_runs.WORKERS} workers and no standby",
@@ -68,8 +65,7 @@ class Meter:
     """A callback of the measured jobs: writes down what each worker has used when it commits a step."""
 
     def __init__(self) -> None:
-        self._path = Path(os.environ["ELASWAVE_RUN_FOLDER"]) / METERS / f"{os.getpid()}.jsonl"
-        self._path.parent.mkdir(exist_ok=True)
+        self._path = meter_path()
         self._start_mib = _peak_mib()
 
     def on_step_committed(self, event: Mapping[str, Any]) -> None:
@@ -219,7 +215,7 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
         line = "".join(f"{number * number} is the square of {number}\n" for number in range(2000))
         text.write_text((line * (times * TEXT_BYTES // len(line) + 1))[: times * TEXT_BYTES])
         _train(starter, run, {"data": {"source": "text", "path": str(text)}, "training": {"steps": 2}}, [])
-        first = [rows[0] for rows in _rows(run)]
+        first = [rows[0] for rows in read_meters(run)]
         yield f"{prefix}the first step, by data", {key: sum(row[key] for row in first) for key in ("cpu_s", "mib")}
         text.unlink()
     for prefix, times in sizes:  # only the number of events matters
@@ -230,7 +226,7 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
             "training": {"train_batch_size": 3, "micro_batch_size": 1, "steps": steps},
         }
         _train(starter, run, small, range(STEPS_APART // 2, steps, STEPS_APART))
-        oldest = max(_rows(run), key=len)
+        oldest = max(read_meters(run), key=len)
         yield f"{prefix}a run, by steps and losses", {"cpu_s": oldest[-1]["cpu_s"] - oldest[0]["cpu_s"]}
         for command, words in COMMANDS.items():
             used_s = max(0.0, _cpu_s([*words, str(run)]) - _cpu_s([words[0], "--help"]))  # without what starting takes
@@ -246,15 +242,6 @@ def _train(starter: Starter, folder: Path, changes: Settings, losses: Sequence[i
         job.wait(TIMEOUT_S)
 
 
-def _rows(folder: Path) -> list[list[dict[str, float]]]:
-    """Return the rows that each worker's `Meter` has written."""
-    files = sorted((folder / METERS).glob("*.jsonl"))
-    by_worker = [[json.loads(line) for line in path.read_text().splitlines()] for path in files]
-    if not by_worker:
-        raise BenchError(f"{folder.name}: no worker has told what it used")
-    return by_worker
-
-
 def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
     """Return one worker's CPU seconds by step, from its running totals at each commit; the first step is missing."""
     return {int(after["step"]): after["cpu_s"] - before["cpu_s"] for before, after in pairwise(rows)}
@@ -262,7 +249,7 @@ def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:
 
 def _step(folder: Path) -> dict[str, float]:
     """Return the median CPU seconds of a step after the warm-up, and the peak MiB, both summed over workers."""
-    workers = _rows(folder)
+    workers = read_meters(folder)
     steps = [_used(rows) for rows in workers]
     cpu_s = [sum(used.get(step, 0.0) for used in steps) for step in range(WARM_STEPS + 1, STEPS)]
     return {"cpu_s": median(cpu_s), "mib": sum(rows[-1]["mib"] for rows in workers)}
@@ -270,7 +257,7 @@ def _step(folder: Path) -> dict[str, float]:
 
 def _recovery(folder: Path) -> dict[str, float]:
     """Return the CPU seconds that the survivors use for the interrupted step beyond those of a healthy step."""
-    survivors = [_used(rows) for rows in _rows(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS]
+    survivors = [_used(rows) for rows in read_meters(folder) if rows[0]["step"] == 1 and rows[-1]["step"] == STEPS]
     hit = STEPS // 2  # the step in which a worker was killed
     healthy = [median(s for step, s in used.items() if WARM_STEPS < step < hit) for used in survivors]
     return {"cpu_s": sum(used[hit] for used in survivors) - sum(healthy)}
@@ -279,9 +266,6 @@ def _recovery(folder: Path) -> dict[str, float]:
 def _cpu_s(words: Sequence[str]) -> float:
     """Run an `elaswave` command, and return the CPU seconds that it used."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    command = [sys.executable, "-m", "elaswave.cli.main", *words]
-    done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
-        raise BenchError(f"elaswave {' '.join(words)}: ended with {done.returncode}\n{done.stderr}")
+    run_python(f"elaswave {' '.join(words)}", ["-m", "elaswave.cli.main", *words], TIMEOUT_S)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime

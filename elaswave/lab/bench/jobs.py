@@ -239,10 +239,11 @@ class Processes(ExitStack):
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Run `python -m module arguments`, tied to this process's life; its output goes to a file."""
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(_JOB_VARIABLES)}
+        common = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), **train.ON_LOOPBACK}
         with (self.folder / f"{name}.out").open("ab") as output:
             self._started[name] = subprocess.Popen(
                 [sys.executable, "-m", train.__name__, "tied", module, *arguments],
-                env={**inherited, "OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), **environment},
+                env={**inherited, **common, **environment},
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -317,6 +318,21 @@ class Processes(ExitStack):
             os.close(fd)
         self._watched.clear()
         shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def run_python(what: str, words: Sequence[str], timeout_s: float, cwd: Path | None = None, **variables: str) -> str:
+    """Run `python WORDS...` with these further environment variables, and return its standard output.
+
+    Raises BenchError, which calls it `what`, if it fails or takes too long.
+    """
+    options = {"cwd": cwd, "env": {**os.environ, **train.ON_LOOPBACK, **variables}, "timeout": timeout_s}
+    try:
+        done = subprocess.run([sys.executable, *words], capture_output=True, text=True, check=False, **options)
+    except subprocess.TimeoutExpired as late:
+        raise BenchError(f"{what}: not done in {timeout_s:.0f} s") from late
+    if done.returncode:
+        raise BenchError(f"{what} ended with {done.returncode}:\n{(done.stdout + done.stderr)[-2 * TAIL_BYTES :]}")
+    return done.stdout
 
 
 def torchrun_arguments(workers: int, *words: str, more: Sequence[str] = ()) -> list[str]:

@@ -3,8 +3,6 @@
 import argparse
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from importlib.util import find_spec
@@ -14,6 +12,7 @@ from elaswave.cli.estimate import DEGREES, add_degrees, degrees_of, parse_amount
 from elaswave.config import Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import agreement
+from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, spread, summary
 from elaswave.lab.playback.player import Played
 from elaswave.lab.playback.setup import ASSUMED, PLAIN, SHAPES, Recompute, Setup, Speeds
@@ -233,14 +232,10 @@ def record(setup: Setup, conditions: Mapping[str, Speeds], contenders: Sequence[
         "contenders": contenders,
         "processes": min(PROCESSES_MAX, len(os.sched_getaffinity(0))),
     }
-    command = [sys.executable, "-m", RECORDER, json.dumps(order, default=asdict)]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    except subprocess.TimeoutExpired as late:
-        raise BenchError(f"{_title(setup)}: not recorded within {TIMEOUT_S:.0f} s") from late
-    if done.returncode:
-        raise BenchError(f"{_title(setup)}: the recording ended with {done.returncode}:\n{done.stderr[-4000:]}")
-    printed: Mapping[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    output = run_python(
+        f"the recording of {_title(setup)}", ["-m", RECORDER, json.dumps(order, default=asdict)], TIMEOUT_S
+    )
+    printed: Mapping[str, Any] = json.loads(output.splitlines()[-1])
     return {
         contender: {condition: Played(**figures) for condition, figures in steps.items()}
         for contender, steps in printed.items()

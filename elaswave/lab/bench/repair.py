@@ -7,6 +7,7 @@ https://arxiv.org/abs/2510.00606, figure 11.
 """
 
 import os
+import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -23,7 +24,7 @@ from elaswave.config import Transport
 from elaswave.errors import BenchError
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
-from elaswave.launch.launch_settings import free_port
+from elaswave.lab.bench.train import LOOPBACK, ON_LOOPBACK
 from elaswave.links.group import GroupSpec
 from elaswave.links.mesh import Mesh
 
@@ -89,12 +90,13 @@ def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dic
 class Contestant:
     """One forked rank, which times every way of repairing its groups after the last rank has failed."""
 
-    def __init__(self, me: Rank, port: int) -> None:
+    def __init__(self, me: Rank, listener: socket.socket) -> None:
         """Work out this rank's groups before and after the failure, and open its store and meshes. Collective.
 
-        Rank 0 hosts torch's TCP store on `port`.
+        Rank 0 hosts torch's TCP store on `listener`, as the store itself would listen on all interfaces.
         """
         torch.set_num_threads(1)
+        os.environ.update(ON_LOOPBACK)
         self.me = me
         self.lost = me.size - 1
         self.groups = groups_of(me.size)
@@ -103,7 +105,14 @@ class Contestant:
         # This rank's groups, beginning with those that lose a member.
         self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
         timeout = timedelta(seconds=TIMEOUT_S)
-        self.store = dist.TCPStore("127.0.0.1", port, None, me.rank == 0, timeout, wait_for_workers=False)
+        self.store = dist.TCPStore(
+            *listener.getsockname(),
+            None,
+            me.rank == 0,
+            timeout,
+            wait_for_workers=False,
+            master_listen_fd=listener.detach() if me.rank == 0 else None,
+        )
         self.laps: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
         self.meshes = {name: mesh(me, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
         self.addresses = {name: self.me.exchange(links.address) for name, links in self.meshes.items()}
@@ -242,10 +251,10 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
 
     Wall times are those of the slowest survivor; CPU time is the survivors' mean.
     """
-    port = free_port()
     measured = {}
     # The last rank plays the failed one, and has no times.
-    survivors = run_ranks(size, lambda me: Contestant(me, port).run(repetitions), timeout_s)[:-1]
+    with socket.create_server((LOOPBACK, 0)) as listener:
+        survivors = run_ranks(size, lambda me: Contestant(me, listener).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
         repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)
         measured[name] = {

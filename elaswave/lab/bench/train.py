@@ -14,10 +14,13 @@ from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
+from urllib.parse import urlsplit
 
 from elaswave.base.files import write_file
+from elaswave.base.interfaces import GLOO_VARIABLE, NCCL_VARIABLE
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
@@ -27,6 +30,8 @@ FOR_DEEPSPEED = {"DS_ACCELERATOR": "cpu"}  # looked at when DeepSpeed is importe
 TOLD = "ELASWAVE_BENCH_TOLD"  # environment variable by which workers learn what to do, as JSON
 CHECKPOINTS = "checkpoints"  # folder of checkpoints that several workers write, in that of the logs
 MANAGER_TIMEOUT_S = 30
+LOOPBACK = "127.0.0.1"
+ON_LOOPBACK = {GLOO_VARIABLE: "lo", NCCL_VARIABLE: "lo"}  # or these listen on an interface that others reach
 
 
 def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -256,6 +261,7 @@ def torchft(worker: Worker) -> None:
         for name, part in parts.items():
             part.load_state_dict(values[name])
 
+    _keep_torchft_on_loopback()
     manager = Manager(
         pg=ProcessGroupGloo(timeout=worker.timeout),
         min_replica_size=1,
@@ -264,7 +270,7 @@ def torchft(worker: Worker) -> None:
         replica_id=f"replica_{worker.rank}",
         timeout=timedelta(seconds=MANAGER_TIMEOUT_S),
         heartbeat_interval=timedelta(milliseconds=worker.options["heartbeat_ms"]),
-        hostname="localhost",
+        hostname=LOOPBACK,
     )
     model = DistributedDataParallel(manager, worker.workload.model)
     optimizer = Optimizer(manager, worker.workload.optimizer(model))
@@ -278,6 +284,25 @@ def torchft(worker: Worker) -> None:
             worker.log(manager.current_step(), begun)
 
 
+def _keep_torchft_on_loopback() -> None:
+    """Make torchft's manager and its server of checkpoints, which ask for no password, listen on loopback only.
+
+    Neither has an option for its address. These names are those of the release that the extra `bench` pins, and `patch`
+    raises an error if another one lacks them.
+    """
+    from http.server import ThreadingHTTPServer
+
+    from torchft.coordination import ManagerServer
+
+    stand_ins = {
+        "manager.ManagerServer": lambda **options: ManagerServer(**options | {"bind": f"{LOOPBACK}:0"}),
+        "checkpointing.http_transport._IPv6HTTPServer": lambda _, handler: ThreadingHTTPServer((LOOPBACK, 0), handler),
+        "checkpointing.http_transport.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),  # for the server's URL
+    }
+    for name, stand_in in stand_ins.items():
+        patch(f"torchft.{name}", stand_in).start()
+
+
 def lighthouse() -> None:
     """Run torchft's coordinator, the lighthouse, until killed, and write its address atomically to a file.
 
@@ -285,10 +310,11 @@ def lighthouse() -> None:
     """
     from torchft.coordination import LighthouseServer
 
-    path = Path(sys.argv[2])
-    settings = json.loads(sys.argv[3])
-    server = LighthouseServer(bind="[::]:0", min_replicas=1, **settings)
-    write_file(path, server.address())
+    path, settings = sys.argv[2:]
+    server = LighthouseServer(bind=f"{LOOPBACK}:0", min_replicas=1, **json.loads(settings))
+    write_file(
+        Path(path), f"http://{LOOPBACK}:{urlsplit(server.address()).port}"
+    )  # its own address has the host's name
     signal.pause()
 
 

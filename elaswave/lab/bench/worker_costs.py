@@ -54,8 +54,7 @@ class Meter:
 
     def __init__(self) -> None:
         """Patch the built-in transport of this worker, so that every message that it sends or receives is counted."""
-        self._path = Path(os.environ[RUN_FOLDER_VARIABLE]) / METERS / f"{os.getpid()}.jsonl"
-        self._path.parent.mkdir(exist_ok=True)
+        self._path = meter_path()
         self._counts = Counter(messages=0, report_bytes=0)
         self._peers = set[str]()
         torch_group.POLL_S = POLL_S_PER_WORKER * int(
@@ -105,8 +104,19 @@ def train(starter: Starter, folder: Path, kind: str, workers: int, batches: int,
     return read_meters(folder)
 
 
+def meter_path() -> Path:
+    """Return the file in the run folder to which this worker's meter appends its rows."""
+    folder = Path(os.environ[RUN_FOLDER_VARIABLE]) / METERS
+    folder.mkdir(exist_ok=True)
+    return folder / f"{os.getpid()}.jsonl"
+
+
 def read_meters(folder: Path) -> list[list[Row]]:
-    return [[*map(json.loads, path.read_text().splitlines())] for path in (folder / METERS).iterdir()]
+    """Return the rows that each worker's meter has written. Raises BenchError if there are none."""
+    paths = sorted((folder / METERS).glob("*.jsonl"))
+    if not paths:
+        raise BenchError(f"{folder.name}: no worker has told what it used")
+    return [[*map(json.loads, path.read_text().splitlines())] for path in paths]
 
 
 def results_of(workers: Sequence[Sequence[Row]]) -> set[tuple[int, str, float]]:
