@@ -74,7 +74,7 @@ automodel: .venv/.stamp-dev .venv/.stamp-automodel  ## test with NeMo Automodel,
 cuda: .venv/.stamp-dev .venv/.stamp-cuda .venv/.stamp-automodel  ## kill workers of torch's CUDA build, without a GPU; ONLY picks some
 	@env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest -v -n 2 -m slow -k "$(ANY_OF_ONLY)" tests/cuda
 
-bench: .venv/.stamp-bench  ## measure what the README claims
+bench: .venv/.stamp-bench  ## measure the main figures of docs/benchmarks.md
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done
 
 gpu: .venv/.stamp-gpu  ## check on this machine's GPU what only a GPU can tell, in ten minutes; writes gpu.json

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 COMMANDS: Mapping[str, str] = {
     "simulate": "simulate weeks of a large job with failures, by policy",
-    "bench": "measure the claims of the README",
+    "bench": "measure the figures of docs/benchmarks.md",
 }
 """Modules of `elaswave.lab.cli`, and what they do."""
 

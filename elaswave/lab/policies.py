@@ -18,6 +18,13 @@ from elaswave.engines.layers.planner.plan import Leg, Plan, Task, buckets, cut
 from elaswave.engines.layers.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 
+TITLES = {
+    "oobleck": "Oobleck's policy (our version)",
+    "recycle": "ReCycle's policy (our version)",
+    "torchft": "torchft's policy (our version)",
+}
+"""What tables call the policies that are named after other systems, whose code they don't run."""
+
 Pipeline = tuple[tuple[int, ...], tuple[int, ...]]
 """Members in order of layers, and their bounds: member i computes layers [bounds[i], bounds[i + 1])."""
 

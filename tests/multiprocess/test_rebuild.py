@@ -3,6 +3,9 @@
 import os
 import select
 import signal
+import socket
+from contextlib import suppress
+from typing import Any
 
 import pytest
 import torch
@@ -60,7 +63,26 @@ def test_rebuilt_groups_of_survivors_add_up() -> None:
             assert sums["healthy pipeline 0"] == sums["full pipeline 0"] == 3.0
 
 
-def test_every_way_to_repair_is_measured() -> None:
+def listening_hosts() -> set[str]:
+    """The addresses at which this process waits for TCP connections."""
+    hosts = set()
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy:
+            is_listening = copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+            if is_listening and copy.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) != socket.AF_UNIX:
+                hosts.add(copy.getsockname()[0])
+    return hosts
+
+
+def test_every_way_to_repair_is_measured_on_loopback_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    inherited = listening_hosts()
+    timed = repair.Contestant._timed
+
+    def watched(*arguments: Any) -> None:
+        assert listening_hosts() - inherited <= {"127.0.0.1", "::1"}
+        timed(*arguments)
+
+    monkeypatch.setattr(repair.Contestant, "_timed", watched)
     measured = repair.measure(4, 1, 100)
     assert set(measured) == set(repair.CONTENDERS)
     assert all(values[0] > 0 for metrics in measured.values() for values in metrics.values())

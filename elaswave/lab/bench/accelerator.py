@@ -16,7 +16,7 @@ from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, SMALL, STEP_TOLD, TRAINERS, UNALIGNED
 from elaswave.lab.bench.accelerator_strain import STRAINS
 from elaswave.lab.bench.jobs import run_python
-from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
+from elaswave.lab.bench.result import PROGRESS, Result, as_json, at_least, at_most, holds, machine, spread, summary
 from elaswave.lab.playback import setup
 from elaswave.launch.launch_settings import free_port
 from elaswave.run.monitor.comparison import Verdict, compare
@@ -149,7 +149,8 @@ class Checks:
         targets = self.result.targets
         if part == "step":
             for name in CONTENDERS:
-                contenders[name] = _metrics(self._part("step", name)["found"])
+                figures = self._part("step", name)["found"].items()
+                contenders[name] = {metric: spread(value) for metric, value in figures if value is not None}
                 if name != PLAIN:
                     ratio = contenders[name]["step_ms"].median / contenders[PLAIN]["step_ms"].median
                     self.result.ratios[f"{name} / {PLAIN}, step"] = spread(ratio)
@@ -157,13 +158,13 @@ class Checks:
         output = self._part(part)
         results = output["found"]
         if part == "attention":
-            contenders["attention, forward and backward"] = _metrics(results)
+            contenders |= summary({"attention, forward and backward": results})
         elif part == "copies":
-            contenders["copies"] = _metrics(results)
+            contenders |= summary({"copies": results})
             if not output["small"]:
                 targets.append(at_least("sums leave the device behind their reduction", results[HIDDEN], HALF))
         elif part == "frozen":
-            contenders["frozen weights"] = _metrics(results)
+            contenders |= summary({"frozen weights": results})
             share = results["transient_mib"] / results["frozen_mib"]
             targets.append(at_most("memory that a step needs beside frozen 16-bit weights, by their size", share, HALF))
         elif part == "learning":
@@ -262,10 +263,10 @@ class Checks:
         if self._shares:
             self.result.notes.append("fsdp: timed with one worker, which exchanges nothing, as there is one device")
         plain_ms = self._sharded_step_ms(setup.PLAIN, workers)
-        self.result.contenders["plain FSDP2"] = _metrics({"step_ms": plain_ms})
+        self.result.contenders["plain FSDP2"] = {"step_ms": spread(plain_ms)}
         for numerics in (Numerics.EXACT, Numerics.FAST):
             step_ms = self._sharded_step_ms(numerics, workers)
-            self.result.contenders[f"sharded, {numerics}"] = _metrics({"step_ms": step_ms})
+            self.result.contenders[f"sharded, {numerics}"] = {"step_ms": spread(step_ms)}
             self.result.ratios[f"sharded, {numerics} / plain FSDP2, step"] = spread(step_ms / plain_ms)
 
     def _sharded_step_ms(self, contender: str, workers: int) -> float:
@@ -327,7 +328,3 @@ class Checks:
 
 def _errors(history: History) -> str:
     return "; ".join(dict.fromkeys(note.text for note in history.notes if note.kind == "error"))
-
-
-def _metrics(figures: Mapping[str, float | None]) -> Metrics:
-    return {name: spread(value) for name, value in figures.items() if value is not None}

@@ -34,6 +34,7 @@ from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, loop_of
 from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, half_dtype, strained_loop
+from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links import device_group
@@ -298,12 +299,7 @@ def _loop(config: Config, job: Job) -> Iterator[Any]:
 def _layers(config: Config, job: Job) -> Iterator[Any]:
     """Train with the layer engine of an ElasWave job, and yield after each attempt at a step."""
     model = job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
-    optimizer = job.shard(optimizer_maker(config.optimizer), model)
-    for attempt in job.attempts():
-        with attempt:
-            model.forward_backward(attempt.micro_batches)
-            optimizer.step()
-        yield
+    return attempts_made(job, model, job.shard(optimizer_maker(config.optimizer), model))
 
 
 def learning(steps: int = 60) -> dict[str, list[float]]:

@@ -3,15 +3,14 @@
 The links are real, over TCP. Each member sends what a whole subtree of a larger job would.
 """
 
-import secrets
 import time
-from functools import partial
 from statistics import median
 
 from elaswave.config import Transport
 from elaswave.lab.bench.forked import Rank, run_ranks
+from elaswave.lab.bench.repair import world
 from elaswave.links import mesh as meshes
-from elaswave.links.group import Group, GroupSpec
+from elaswave.links.group import Group
 from elaswave.links.reports import concatenation, exchange, maxima
 from elaswave.links.tree import CHILDREN_MAX
 
@@ -26,23 +25,18 @@ ROW = {f"finding {number}": None for number in range(12)}
 def measure() -> dict[str, float]:
     """Measure the CPU time of the workers' exchange of reports in a step: per level of its tree, and per worker."""
     # Rank 0, the tree's root, is timed with small and with large reports; the difference gives the cost per worker.
-    (few_s, many_s), *_ = run_ranks(MEMBERS, partial(_take_part, secrets.token_bytes(32)), TIMEOUT_S)
+    (few_s, many_s), *_ = run_ranks(MEMBERS, _take_part, TIMEOUT_S)
     few, many = SUBTREES
     return {"level_ms": 1e3 * few_s, "per_worker_us": 1e6 * (many_s - few_s) / (MEMBERS * (many - few))}
 
 
-def _take_part(secret: bytes, process: Rank) -> list[float]:
+def _take_part(process: Rank) -> list[float]:
     """Connect one forked rank to the others over TCP, and return an agreement's median CPU seconds for each subtree.
 
     The subtrees have the sizes in `SUBTREES`.
     """
     meshes.BUSY_S = 0.0  # polling would count as work
-    worker_id = f"{process.rank:012x}"
-    mesh = meshes.Mesh(
-        worker_id=worker_id, host_id=worker_id, secret=secret, transport=Transport.TCP, timeout_s=TIMEOUT_S
-    )
-    addresses = dict(process.exchange((worker_id, mesh.address)))
-    mesh.edit(1, addresses, {"world": GroupSpec(tuple(addresses))})
+    mesh = world(process, Transport.TCP)
     return [median(_round_s(mesh.group("world"), workers) for _ in range(ROUNDS)) for workers in SUBTREES]
 
 

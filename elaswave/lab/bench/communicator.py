@@ -24,7 +24,17 @@ from elaswave.lab.bench import repair
 from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, store
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.repair import GRIDS
-from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, below, gathered, spread, summary
+from elaswave.lab.bench.result import (
+    PROGRESS,
+    Measured,
+    Result,
+    at_least,
+    below,
+    gathered,
+    paired_ratios,
+    spread,
+    summary,
+)
 from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.group import GroupSpec
 from elaswave.links.mesh import Mesh
@@ -61,6 +71,7 @@ def run(arguments: argparse.Namespace) -> Result:
     timeout_s = TIMEOUT_S + 30.0 * repetitions
     result = Result(
         bench="communicator",
+        ratio_metric="ms",
         config={
             "ranks": sizes,
             "grids": {str(size): list(GRIDS[size]) for size in sizes},
@@ -97,7 +108,7 @@ def run(arguments: argparse.Namespace) -> Result:
         for name in TRANSPORTS:
             for what in (f"{operation} {size}" for operation in OPERATIONS for size in SIZES):
                 beside = f"{GLOO} / {name}, {what}"
-                result.ratios[beside] = repair.ratio(measured[GLOO][f"{what}, ms"], measured[name][f"{what}, ms"])
+                result.ratios[beside] = spread(paired_ratios(*(measured[side][f"{what}, ms"] for side in (GLOO, name))))
                 # memory is faster everywhere; TCP no slower up to 1 MiB, and within 1.25 times gloo's time at 64 MiB
                 goal = 0.8 if name == TCP and "64 MiB" in what else 1.0
                 result.targets.append(at_least(beside, result.ratios[beside], goal))
@@ -105,7 +116,9 @@ def run(arguments: argparse.Namespace) -> Result:
         measured = measure_freed(repetitions)
         add(measured)
         freed = measured[MUTEX]["freed_ms"]
-        result.ratios |= {f"{name} / freed": repair.ratio(measured[name]["seen_ms"], freed) for name in (EOF, PIDFD)}
+        result.ratios |= {
+            f"{name} / freed": spread(paired_ratios(measured[name]["seen_ms"], freed)) for name in (EOF, PIDFD)
+        }
         result.targets.append(below("freed from a live silent peer, ms", spread(freed), 20))
     return result
 

@@ -18,9 +18,9 @@ from elaswave.lab.bench.campaign import GRIDS, CaseResult, case_of, reference_co
 from elaswave.lab.bench.deviation import Behaviour, deviation
 from elaswave.lab.bench.miniature import Starter
 from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, summary
+from elaswave.lab.simulator.goodput import OURS
 from elaswave.run.monitor.history import History
 
-ELASWAVE = "elaswave"
 RUNS = 20
 FAULTS = 200
 IN_RECOVERY = 30
@@ -96,14 +96,14 @@ def _result(
     by_grid = {f"grid {grid}": [run for run in played if run.case.grid == grid] for grid in GRIDS}
     contenders = summary(
         {
-            ELASWAVE: {**sums, "loss_deviation": [run.loss_deviation for run in played]},
+            OURS: {**sums, "loss_deviation": [run.loss_deviation for run in played]},
             **{grid: figures(runs) for grid, runs in by_grid.items() if runs},
             **others,
             **findings.measured(),
         }
     )
     points = sum((run.points for run in played), Counter[str]())
-    totals = contenders[ELASWAVE]
+    totals = contenders[OURS]
     return Result(
         bench="consistency",
         config={

@@ -17,10 +17,9 @@ RANKS = (64, 256, 1024)
 RANKS_MIN = 5 * PER_NODE
 CROWDED_LEASE_S = 20.0
 NOTE = (
-    f"control: real node services, {PER_NODE} light workers each. cpu_s and sent (messages besides heartbeats): of the "
-    f"coordinator, until {CALM_S:g} s after all nodes have the view, which takes view_s; expelled: healthy workers; "
-    f"elected: coordinators. Timeouts are the defaults; more than {CROWDED_NODES} nodes on one machine get a lease of "
-    f"{CROWDED_LEASE_S:g} s"
+    f"control: real node services, {PER_NODE} light workers each. Processor time and messages besides heartbeats are "
+    f"the coordinator's, until {CALM_S:g} s after all nodes have the view. Timeouts are the defaults; more than "
+    f"{CROWDED_NODES} nodes on one machine get a lease of {CROWDED_LEASE_S:g} s"
 )
 
 
@@ -58,4 +57,4 @@ def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
         )
         yield holds(f"{ranks} ranks: nobody healthy is expelled, no needless failover", is_unharmed)
         goal_s = 1.0 if ranks <= 1024 else 5.0
-        yield at_most(f"{ranks} ranks: cpu_s of a dead node", spread(by_case[Case.NODE]["cpu_s"]), goal_s)
+        yield at_most(f"{ranks} ranks: processor time for a dead node, s", spread(by_case[Case.NODE]["cpu_s"]), goal_s)

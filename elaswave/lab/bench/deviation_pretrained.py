@@ -28,10 +28,10 @@ from elaswave.job import join
 from elaswave.lab.bench.deviation import Behaviour
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, summary
+from elaswave.lab.simulator.goodput import OURS
 from elaswave.run.events import StepPart
 
 REPOSITORY = "distilbert/distilgpt2"
-OURS = "elaswave"
 WORKERS = 3  # and batches of a step
 BATCH_SHAPE = (2, 32)  # sequences and tokens
 FAILED_STEP = 3

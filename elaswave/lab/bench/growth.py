@@ -39,8 +39,8 @@ TEXT_BYTES = 4 << 20
 COMMANDS = {"report": ("report",), "check": ("check", "--live"), "top": ("top", "--once")}
 TIMEOUT_S = 600.0
 NOTES = {
-    "size": "cpu_s: of all processes; mib: on top of what a process has before it begins",
-    "length": f"resume_s, replacement_s: to the first new step, with {long_runs.WORKERS} workers and no standby",
+    "size": "processor time is that of all processes, and memory is on top of what a process has before it begins",
+    "length": f"resumes and replacements have {long_runs.WORKERS} workers and no standby",
     "control": control_costs.NOTE,
     "workers": worker_costs.NOTE,
 }
@@ -117,27 +117,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _front_ends(arguments: argparse.Namespace) -> Sequence[str]:
-    """Return the front ends whose resume and replacement are timed; none unless the part "length" is chosen."""
+def prepare_arguments(arguments: argparse.Namespace) -> None:
+    """Add the default `front_ends`, and empty the cases of each part that isn't chosen."""
     installed = [name for name, front_end in FRONT_ENDS.items() if importlib.util.find_spec(front_end.library)]
-    return (arguments.front_ends or installed) if "length" in arguments.parts else ()
-
-
-def _light_ranks(arguments: argparse.Namespace) -> Sequence[int]:
-    """Return the sizes of the jobs with simulated workers; none unless the part "control" is chosen."""
-    return arguments.ranks if "control" in arguments.parts else ()
-
-
-def _real_workers(arguments: argparse.Namespace) -> Sequence[int]:
-    return arguments.workers if "workers" in arguments.parts else ()
+    arguments.front_ends = (arguments.front_ends or installed) if "length" in arguments.parts else ()
+    arguments.ranks = arguments.ranks if "control" in arguments.parts else ()
+    arguments.workers = arguments.workers if "workers" in arguments.parts else ()
 
 
 def duration_s(arguments: argparse.Namespace) -> float:
     """Estimate the bench's run time in seconds; the constants are rough times of its jobs and steps."""
     length_s = 30 + 0.025 * max(arguments.steps) + 25 * len(arguments.steps) * arguments.repetitions
-    repetition_s = 120 * ("size" in arguments.parts) + sum(map(control_costs.duration_s, _light_ranks(arguments)))
-    repetition_s += sum(map(worker_costs.duration_s, _real_workers(arguments)))
-    return repetition_s * arguments.repetitions + length_s * len(_front_ends(arguments))
+    repetition_s = 120 * ("size" in arguments.parts) + sum(map(control_costs.duration_s, arguments.ranks))
+    repetition_s += sum(map(worker_costs.duration_s, arguments.workers))
+    return repetition_s * arguments.repetitions + length_s * len(arguments.front_ends)
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -147,20 +140,20 @@ def run(arguments: argparse.Namespace) -> Result:
     PROGRESS.so_far = lambda: _result(arguments, runs or [figures])
     with tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent, ExitStack() as stack:
         starter = stack.enter_context(closing(Starter())) if "size" in arguments.parts else None
-        for front_end in _front_ends(arguments):
+        for front_end in arguments.front_ends:
             long_runs.prepare(front_end, arguments.steps, Path(parent) / front_end)
         for repetition in range(arguments.repetitions):
             PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
             if starter is not None:
                 figures.update(_measure(starter, Path(parent) / str(repetition)))
-            for front_end, step in product(_front_ends(arguments), arguments.steps):
+            for front_end, step in product(arguments.front_ends, arguments.steps):
                 PROGRESS.tell(name := long_runs.contender_name(front_end, step))
                 figures[name] = long_runs.measure(step, Path(parent) / front_end)
-            for ranks in _light_ranks(arguments):
+            for ranks in arguments.ranks:
                 PROGRESS.tell(f"{ranks} light workers")
                 figures.update(control_costs.measure(ranks))
-            if sizes := _real_workers(arguments):
-                figures.update(_measure_workers(sizes, Path(parent) / str(repetition)))
+            if arguments.workers:
+                figures.update(_measure_workers(arguments.workers, Path(parent) / str(repetition)))
             runs.append(figures)
             figures = {}
     return _result(arguments, runs)
@@ -175,7 +168,7 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
         if (larger := measured.get(f"{TIMES} times {name}"))
         for metric, values in metrics.items()
     }
-    of_length = long_runs.ratios_of(measured, _front_ends(arguments), arguments.steps)
+    of_length = long_runs.ratios_of(measured, arguments.front_ends, arguments.steps)
     return Result(
         bench="growth",
         config={"times": TIMES, "workers": WORKERS, "repetitions": arguments.repetitions, "steps": arguments.steps},
@@ -184,9 +177,13 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
         targets=[
             *(at_most(name, ratio, TIMES) for name, ratio in ratios.items()),
             *(at_most(name, ratio, long_runs.GOAL) for name, ratio in of_length.items()),
-            *control_costs.targets(measured, _light_ranks(arguments)),
-            *worker_costs.targets(measured, _real_workers(arguments)),
+            *control_costs.targets(measured, arguments.ranks),
+            *worker_costs.targets(measured, arguments.workers),
         ],
+        words={
+            metric: f"{what}: {TIMES} times the size / the usual size"
+            for metric, what in (("cpu_s", "processor time"), ("mib", "memory"))
+        },
         notes=[NOTES[part] for part in arguments.parts],
         compact=not {"size", "length"}.intersection(arguments.parts),
     )

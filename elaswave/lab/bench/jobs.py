@@ -239,11 +239,16 @@ class Processes(ExitStack):
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Run `python -m module arguments`, tied to this process's life; its output goes to a file."""
         inherited = {key: value for key, value in os.environ.items() if not key.startswith(_JOB_VARIABLES)}
-        common = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), **train.ON_LOOPBACK}
         with (self.folder / f"{name}.out").open("ab") as output:
             self._started[name] = subprocess.Popen(
                 [sys.executable, "-m", train.__name__, "tied", module, *arguments],
-                env={**inherited, **common, **environment},
+                env={
+                    **inherited,
+                    **train.ON_LOOPBACK,
+                    "OMP_NUM_THREADS": "1",
+                    bootstrap.PARENT_PID: str(os.getpid()),
+                    **environment,
+                },
                 cwd=self.folder,
                 stdin=subprocess.DEVNULL,
                 stdout=output,

@@ -25,6 +25,7 @@ from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import connect_job
+from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.paced import Blocks, Vectors
@@ -71,7 +72,7 @@ NOTES = (
     "step_longer_ms: the step in which a layer moves, beside healthy steps of the same layout, however caused",
     "resumed_ms: until the last worker has done all that it must do before it computes",
     "blocking: shards and their snapshots arrive before any worker computes",
-    "*_received_mib: by the worker that receives most; state is master weights and moments",
+    "optimizer state is master weights and moments",
 )
 
 Move = dict[str, Any]  # what one worker tells of a move
@@ -271,8 +272,8 @@ class _Training:
         self.job = connect_job(config, probe=self._reached)
         self.engine = layers_of(self.job)
         self.model = self.job.pipeline(Blocks(layers, width, layer_s), Vectors(SEQUENCE_LENGTH, width))
-        self._optimizer = self.job.shard(optimizer_maker(config.optimizer), self.model, schedule=schedule_of(config))
-        self._attempts = self.job.attempts()
+        optimizer = self.job.shard(optimizer_maker(config.optimizer), self.model, schedule=schedule_of(config))
+        self._attempts = attempts_made(self.job, self.model, optimizer)
         self.digests: dict[int, str] = {}
 
     def _reached(self, step: int, point: str, _: object) -> None:
@@ -282,9 +283,7 @@ class _Training:
 
     def step(self) -> float:
         """Compute a step; returns when it was committed, monotonic seconds."""
-        with next(self._attempts) as attempt:
-            self.model.forward_backward(attempt.micro_batches)
-            self._optimizer.step()
+        next(self._attempts)
         committed = time.monotonic()
         self.digests[self.job.step] = f"{combine(self.engine.shards.digests[self.job.step]):016x}"
         return committed

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import count
 from multiprocessing import connection
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -122,7 +123,7 @@ class MiniJob:
         self._num_nodes = 0
         self.service = self._make_node(("127.0.0.1", 0), workers - guests)
         self._nodes: dict[int, NodeService] = {}
-        self._free_local_rank = workers - guests
+        self._unused_local_ranks = count(workers - guests)
         self.running: dict[int, int] = {}  # local rank of each worker that has not ended, by pid; nodes share none
         self.standbys: set[int] = set()  # pids of those that have no local rank yet
         self.statuses: list[int] = []
@@ -148,19 +149,15 @@ class MiniJob:
         for _ in range(self._guests):
             self.add_node()
 
-    def _unused_local_rank(self) -> int:
-        self._free_local_rank += 1
-        return self._free_local_rank - 1
-
     def add_node(self) -> int:
         """Start another node with one worker, and return that worker's pid."""
-        local_rank = self._unused_local_rank()
+        local_rank = next(self._unused_local_ranks)
         self._nodes[local_rank] = self._make_node(self.service.address, 1)
         self._nodes[local_rank].start()
         return self.spawn(local_rank)
 
     def add_standby(self) -> None:
-        self.standbys.add(self.spawn(self._unused_local_rank(), **{arrival.SPARE: "1"}))
+        self.standbys.add(self.spawn(next(self._unused_local_ranks), **{arrival.SPARE: "1"}))
 
     def standby_for(self, local_rank: int) -> int | None:
         """Give an ended worker's local rank to the standby that replaces it, and return its pid; None if none does.

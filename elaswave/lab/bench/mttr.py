@@ -66,7 +66,7 @@ from elaswave.lab.bench.result import (
     summary,
 )
 from elaswave.run import run_folder
-from elaswave.run.events import Phase
+from elaswave.run.events import Phase, phase_title
 from elaswave.run.monitor.charts import SEGMENTS
 from elaswave.run.monitor.history import config_toml
 from elaswave.run.monitor.recoveries import recoveries
@@ -87,10 +87,12 @@ EXPLAINED = (
     "in `fault.json`, beside the pids that were hit; the other as `t` of a `step_committed` among the events of "
     "the slot."
 )
+CPU_SHORTCUTS = "ElasWave's times use shortcuts that only CPUs have: a standby has its model ready, for one."
 HEADER = (
     *("contender", "fault", "workers", "n", "fault at", "slot", "its next step at"),
     *("MTTR s", "healthy step s", "stall s", "cost s", "back s", "lost s", "events"),
 )
+METRICS = ("mttr_s", "healthy_step_s", "stall_s", "cost_s", "back_s", "lost_s")  # in the order of `HEADER`
 Growth = Mapping[int, dict[str, float]]  # by workers: seconds of phases, whose names end with "_s", and of repairs
 
 
@@ -122,15 +124,7 @@ class Row:
         outcome = self.outcome
         if outcome is None:
             return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", "", ""]
-        figures = (
-            outcome.mttr_s,
-            outcome.healthy_step_s,
-            outcome.stall_s,
-            outcome.cost_s,
-            outcome.back_s,
-            outcome.lost_s,
-        )
-        texts = ["" if seconds is None else f"{seconds:.3f}" for seconds in figures]
+        texts = ["" if (seconds := getattr(outcome, metric)) is None else f"{seconds:.3f}" for metric in METRICS]
         return [*start, str(outcome.struck_t), str(outcome.slot), str(outcome.recovered_t), *texts]
 
 
@@ -148,7 +142,7 @@ def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
 
 def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     """Return the whole report as Markdown. `grown` has how recoveries grow with the workers, if that was measured."""
-    parts = [f"# {TITLE}", machine_text(on)]
+    parts = [f"# {TITLE}", machine_text(on), CPU_SHORTCUTS]
     parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
     for title, contenders in grouped(rows).items():
         lines = []
@@ -159,7 +153,17 @@ def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
             lines.append(
                 [name, f"{recovered} of {len(its_rows)}", *(f"{of.median:.3f}" if of else "" for of in spreads)]
             )
-        header = ["medians", "recovered", "MTTR s", "stall s", "cost s", "back s", "lost s", "limit s", *SEGMENTS]
+        header = [
+            "medians",
+            "recovered",
+            "MTTR s",
+            "stall s",
+            "cost s",
+            "back s",
+            "lost s",
+            "limit s",
+            *map(phase_title, SEGMENTS),
+        ]
         parts += [f"## {title}", markdown_table(header, lines)]
     lines = [[*row.cells(), row.raw and f"[{row.raw.removeprefix('raw/')}]({row.raw})"] for row in rows]
     parts += ["## Every fault", EXPLAINED, markdown_table(HEADER, lines)]
@@ -248,7 +252,6 @@ WARM_MILLIONS = 100  # parameters times steps before a fault
 PAGE_WIDTH = 260  # characters in a line of mttr.html
 RECOVER_TIMEOUT_S = 120.0
 STEPS = 1_000_000
-METRICS = ("mttr_s", "stall_s", "cost_s", "healthy_step_s", "back_s", "lost_s")
 SEED = 7
 
 
@@ -326,6 +329,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
         },
         notes=[
             *(f"{name}: {CONTENDERS[name].does}" for name in arguments.contenders),
+            CPU_SHORTCUTS,
             f"line by line, with the raw events: {folder}/mttr.md and {folder}/mttr.html",
             *(f"{row.name}: {row.why.splitlines()[0]}" for row in failed),
         ],

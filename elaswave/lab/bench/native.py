@@ -140,7 +140,13 @@ def run(arguments: argparse.Namespace) -> Result:
         return Result(bench="native", config={}, contenders=summary(figures), compact=True)
     speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in ASSUMED})
     setups = [_setup_of(arguments)] if arguments.model else _standard_setups(arguments)
-    result = Result(bench="native", config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]}, compact=True)
+    result = Result(
+        bench="native",
+        config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]},
+        compact=True,
+        ratio_metric="agreement" if arguments.published else "step_ms",
+        words={name: f"{name} (modelled)" for name in (*Numerics, "FSDP2", "DDP", "played")},
+    )
     PROGRESS.so_far = lambda: result
     if arguments.published:
         _compare_with_published(result)

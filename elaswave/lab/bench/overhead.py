@@ -94,7 +94,7 @@ NOTES = (
     "sums_mib: 8 bytes for each trained weight, in loops of one's own with exact sums",
 )
 NOTES_ON_PARTS = (
-    "cpu_ms: processor time per worker and step; m_instructions: millions of instructions, where they count",
+    "figures are per worker and step: instructions where the machine counts them, else processor time",
     "sums: gradients are added up, unless that is in backward; reduce: those of all workers, their norm, and the end "
     "of the copies for neighbours; gather: weights; commit: the state is proved, and its copies begin",
     "torch DDP reduces in backward; what it has under reduce is the clipping",

@@ -11,12 +11,13 @@ import os
 import shlex
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import paper_claims, paper_page, train
+from elaswave.lab.bench import paper_claims, paper_page, throughput, train
 from elaswave.lab.bench.paper_claims import Stored
 from elaswave.lab.bench.result import PROGRESS, STOPPED, Result, Spread, Target, at_least
 from elaswave.launch import bootstrap
@@ -131,6 +132,7 @@ def _read(path: Path) -> Stored:
             targets=[Target(**target) for target in values["targets"]],
             notes=values["notes"],
             machine=values["machine"],
+            words=throughput.words_of(values["config"]) if values["bench"] == "throughput" else {},
         )
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
         why = f"{path.name} is not what `elaswave bench NAME --json` prints ({error!r}); remove it"
@@ -154,7 +156,7 @@ def _write(folder: Path, failures: list[str], *, prints_table: bool) -> Result:
         config={"commands": [result.command for result in results]},
         targets=[
             at_least("claims that were measured", sum(bool(claim.command) for claim in claims), len(claims)),
-            *(target for result in results for target in result.targets),
+            *(replace(target, name=result.title(target.name)) for result in results for target in result.targets),
         ],
         notes=[*failures, f"the page with plots: {folder / PAGE}; the table: {folder / TABLE}"],
     )

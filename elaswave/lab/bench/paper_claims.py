@@ -1,8 +1,9 @@
 """A part of `paper`: what the abstract claims, and which figure of which bench stands beside it."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass
+from functools import partial
 from typing import Any
 
 from elaswave.base.formatting import duration, percent
@@ -12,12 +13,14 @@ from elaswave.lab.bench.contenders import LOOP, PIPELINE, RESTART, SHARDED, TORC
 from elaswave.lab.bench.deviation import Behaviour
 from elaswave.lab.bench.mttr import case_name
 from elaswave.lab.bench.result import Result, markdown_table
-from elaswave.lab.bench.throughput import CASES, OURS
+from elaswave.lab.bench.throughput import OURS, WITH_DVFS, lead_over
 
 HEADER = ("claim", "paper", "ours", "how", "command")
 NO_FIGURE = "no figure"
 NOT_MEASURED = "not measured"
 PACED = "measured; layers sleep"
+POLICY_PACED = f"our version of its policy; {PACED}"
+POLICY_SIMULATED = "our version of its policy; simulated"
 FAILED = f"2x6, {jobs.FAILURE}"  # the paper's 96 devices as 12 nodes
 RECOVERIES = {
     LOOP: "own loop",
@@ -63,15 +66,15 @@ def _time_lost(result: Result) -> str:
     return f"{sizes.label(max(measured))} parameters: {', '.join(measured[max(measured)])}"
 
 
-def _over(rival: str, case: object) -> Callable[[Result], str]:
-    """Return a function that formats our throughput in `case` as a multiple of the rival's, from a result."""
-    return lambda result: f"{result.ratios[f'{OURS} / {rival}, {case}'].median:.2f}x"
+def _over(rival: str, result: Result) -> str:
+    """Return the table's text for our throughput in a real job after a failure, as a multiple of a rival's."""
+    return f"{result.ratios[f'{OURS} / {rival}, {FAILED}'].median:.2f}x in the best of these cases, 2x6"
 
 
 def _dvfs(result: Result) -> str:
     """Return the table's text for our throughput after a failure with frequency scaling (DVFS), over that without."""
-    ratio = result.ratios[f"{OURS} / {jobs.WITH_DVFS}, {FAILED}"].median
-    return f"{1 / ratio:.2f}x the throughput after a failure"
+    ratio = result.ratios[f"{OURS} / {WITH_DVFS}, {FAILED}"].median
+    return f"{1 / ratio:.2f}x the throughput without DVFS, after a failure"
 
 
 def _communicator(result: Result) -> str:
@@ -108,15 +111,15 @@ def _snapshots(result: Result) -> str:
 
 
 CLAIMS = (
-    ("throughput over ReCycle", "1.35x", "throughput", _over(jobs.RECYCLE_POLICY, FAILED), PACED),
-    ("throughput over ReCycle", "1.35x", "throughput", _over("recycle", CASES[0]), "simulated"),
-    ("throughput over TorchFT", "1.60x", "throughput", _over(jobs.TORCHFT_POLICY, FAILED), PACED),
-    ("throughput over TorchFT", "1.60x", "throughput", _over("torchft", CASES[0]), "simulated"),
+    ("throughput over ReCycle", "1.35x", "throughput", partial(lead_over, rival="recycle"), POLICY_SIMULATED),
+    ("throughput over ReCycle", "1.35x", "throughput", partial(_over, jobs.RECYCLE_POLICY), POLICY_PACED),
+    ("throughput over TorchFT", "1.60x", "throughput", partial(lead_over, rival="torchft"), POLICY_SIMULATED),
+    ("throughput over TorchFT", "1.60x", "throughput", partial(_over, jobs.TORCHFT_POLICY), POLICY_PACED),
     ("communicator recovery; over full, partial rebuild", "1 s; 82x, 3.6x", "communicator", _communicator, "measured"),
     ("migration MTTR", "51 % less", "migration", _migration, PACED),
     ("convergence deviation", "78 % less", "consistency", _deviation, "measured"),
-    ("low MTTR (time lost)", NO_FIGURE, "mttr", _time_lost, "measured"),
-    ("DVFS absorbs bubbles", NO_FIGURE, "throughput", _dvfs, "simulated clocks"),
+    ("low MTTR (time lost)", NO_FIGURE, "mttr", _time_lost, "measured, with shortcuts that only CPUs have"),
+    ("DVFS absorbs bubbles", NO_FIGURE, "throughput", _dvfs, "modelled: simulated clocks; layers sleep"),
     ("per-step snapshots", NO_FIGURE, "snapshot", _snapshots, "measured"),
 )
 

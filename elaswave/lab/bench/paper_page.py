@@ -6,7 +6,7 @@ from elaswave.base.formatting import duration, percent
 from elaswave.lab.bench import sizes, snapshot
 from elaswave.lab.bench import throughput_jobs as jobs
 from elaswave.lab.bench.paper_claims import HEADER, Claim, Stored, kills_by_size
-from elaswave.lab.bench.result import Metrics, machine_text
+from elaswave.lab.bench.result import TARGETS_HEADER, Metrics, machine_text, target_rows
 from elaswave.lab.bench.throughput import OURS
 from elaswave.run.monitor.charts import LEGEND, SEGMENTS, Bar, Box, bar_chart, phase_boxes, time_label
 from elaswave.run.monitor.markup import Markup, collapsible, document, el, empty, section, table
@@ -29,11 +29,16 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
         return drawn or [empty("not measured")]
 
     rows = [[claim.what, claim.paper, _ours(claim)] for claim in claims]
-    lost = "Beyond healthy steps, until the replacement has taken part in a step. The limit is the time to copy the "
-    lost += "failed worker's state once over loopback."
-    phases = "From the kill to the survivors' next step; redo is the rest of the step that was hit."
-    share = "As a share of what the workers could do, going by our healthy job without DVFS. Real jobs, whose layers "
-    share += "sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed 100 %."
+    lost = (
+        "Beyond healthy steps, until the replacement has taken part in a step; lower is better. These times use "
+        "shortcuts that only CPUs have. The limit is the time to copy the failed worker's state once over loopback."
+    )
+    phases = "From the kill to the survivors' next step; lower is better."
+    share = (
+        "As a share of what the workers could do, going by our healthy job without DVFS; higher is better. Real jobs, "
+        "whose layers sleep for their modelled time. With DVFS, or with fewer workers on the same cores, it may exceed "
+        "100 %."
+    )
     main = el(
         "main",
         el("header", el("h1", TITLE), el("p", LEAD, class_="lead")),
@@ -41,7 +46,7 @@ def page(claims: Sequence[Claim], results: Sequence[Stored]) -> str:
         section("Time lost by a kill", lost, *charts("mttr", _time_lost)),
         section("Recovery by phase", phases, LEGEND, *charts("mttr", _phases)),
         section("Throughput", share, *charts("throughput", _throughput)),
-        section("Snapshots", "The time that they add to a step.", *charts("snapshot", _snapshots)),
+        section("Snapshots", "The time that they add to a step. Lower is better.", *charts("snapshot", _snapshots)),
         section("Method and targets", "", *map(_details, results)),
     )
     return document(TITLE, main)
@@ -94,8 +99,11 @@ def _throughput(result: Stored) -> Iterator[Markup]:
     for grid in result.config.get("grids", ()):
         for case in (f"{grid}, {phase}" for phase in (jobs.FAILURE, jobs.SCALE_OUT, jobs.STRAGGLER)):
             shares = {name: metrics["share_of_bound"].median for name, metrics in _of_case(result, case).items()}
-            bars = [_bar(name, share, percent(share), is_ours=name.startswith(OURS)) for name, share in shares.items()]
-            yield from _titled(case, bars, percent)
+            bars = [
+                _bar(result.title(name), share, percent(share), is_ours=name.startswith(OURS))
+                for name, share in shares.items()
+            ]
+            yield from _titled(result.title(case), bars, percent)
 
 
 def _snapshots(result: Stored) -> Iterator[Markup]:
@@ -110,16 +118,5 @@ def _snapshots(result: Stored) -> Iterator[Markup]:
 
 def _details(result: Stored) -> Markup:
     """Render a result's machine, notes and targets as a collapsible section under its command."""
-    targets = [
-        [
-            target.name,
-            "-" if target.value is None else f"{target.value:.3g}",
-            target.goal,
-            "yes" if target.met else "no",
-        ]
-        for target in result.targets
-    ]
-    notes = el("ul", *(el("li", note) for note in (machine_text(result.machine), *result.notes)))
-    return collapsible(
-        result.command, notes, table(("target", "value", "goal", "met"), targets, [0]) if targets else ""
-    )
+    notes = el("ul", *(el("li", note) for note in (machine_text(result.machine), *map(result.title, result.notes))))
+    return collapsible(result.command, notes, table(TARGETS_HEADER, target_rows(result), [0]) if result.targets else "")

@@ -109,6 +109,7 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
         targets.append(at_least(f"share of the bound, {grid}", max(shares[WHOLE], shares[FLUID]), BALANCE_GOAL))
     return Result(
         bench="planner",
+        ratio_metric="share_of_bound",
         config={
             "repetitions": arguments.repetitions,
             "grids": {str(grid): {**asdict(grid), "micro_batches": grid.num_micro_batches} for grid in GRIDS},
@@ -124,9 +125,9 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
         },
         targets=list(targets),
         notes=[
-            "plan_ms: members, whole and fluid cuts, loads, buckets, clocks; from a boolean per rank to arrays",
-            f"make_plan_ms: the plan that jobs carry out, an object for each leg, up to {OBJECTS_MAX} workers",
-            "_ms is wall time, which grows with what else the machine does; _cpu_ms is what the one thread computed",
+            "whole plan: members, whole and fluid cuts, loads, buckets, clocks; from a boolean per rank to arrays",
+            f"the plan that a job carries out has an object for each leg, up to {OBJECTS_MAX} workers",
+            "wall time grows with what else the machine does; processor time is what the one thread computed",
             "share_of_bound: work per live worker over that of the busiest one; filling the pipeline not counted",
         ],
     )

@@ -12,7 +12,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.lab.bench.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import BEYOND_LIMIT, HOUR_S, Cluster, failures
-from elaswave.lab.simulator.goodput import COSTS, SimulatedJob, live
+from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, live
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
 from elaswave.lab.simulator.workload import SimulatedWork
 
@@ -25,6 +25,7 @@ LLAMA_DEVICES = 16384
 LLAMA_INTERRUPTIONS = 419
 LLAMA_MTBF_H = LLAMA_DEVICES * LLAMA_DAYS * 24 / LLAMA_INTERRUPTIONS  # hours between failures of one device
 TENSOR_PARALLEL = 8
+STEP_S = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,18 +67,25 @@ def recycle_over_oobleck() -> float:
     return max(each["recycle"].throughput / each["oobleck"].throughput for each in rates)
 
 
-def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
+def _account(policy: str, grid: Grid, cluster: Cluster, hours: float, **costs: Any) -> Account:
+    """Simulate a job under 1F1B for so many hours. `costs` replace fields of the recovery policy's `PolicyCosts`."""
+    work = SimulatedWork(
+        profile=grid.profile(), stages=grid.stages, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B
+    )
+    drawn = failures(cluster, hours, np.random.default_rng(0))
+    costs_by_policy = {policy: replace(COSTS[policy], **costs)}
+    return live(cluster, SimulatedJob(work=work, step_s=STEP_S), drawn, hours, Timeouts(), costs_by_policy)[policy]
+
+
+def committed(mtbf_s: float, hours: float = 4.0) -> float:
     """Simulate torchft with 30 replicas of 10 devices, and return the share of its steps that no failure spoils.
 
     `mtbf_s` is the mean time between failures in the whole job.
     """
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
-    work = SimulatedWork(profile=grid.profile(), stages=10, micro_batches=30 * 8, schedule=Schedule.ONE_F_ONE_B)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
-    drawn = failures(cluster, hours, np.random.default_rng(0))
-    costs = {"torchft": replace(COSTS["torchft"], change_s=0.0, join_s=0.0)}
-    account = live(cluster, SimulatedJob(work=work, step_s=step_s), drawn, hours, Timeouts(), costs)["torchft"]
-    steps = (hours * HOUR_S - account.stopped_s) / step_s
+    account = _account("torchft", grid, cluster, hours, change_s=0.0, join_s=0.0)
+    steps = (hours * HOUR_S - account.stopped_s) / STEP_S
     return max(0.0, 1 - account.losses / steps)
 
 
@@ -89,13 +97,8 @@ def effective_time(policy: str, devices: int, days: float, **costs: Any) -> floa
     workers = devices // TENSOR_PARALLEL
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
-    work = SimulatedWork(
-        profile=grid.profile(), stages=16, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B
-    )
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
-    drawn = failures(cluster, hours, np.random.default_rng(0))
-    costs_by_policy = {policy: replace(COSTS[policy], **costs)}
-    account = live(cluster, SimulatedJob(work=work, step_s=10.0), drawn, hours, Timeouts(), costs_by_policy)[policy]
+    account = _account(policy, grid, cluster, hours, **costs)
     running_share = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
     computed_s = account.done_s + account.again_s
     return running_share * account.done_s / computed_s if computed_s else 0.0
@@ -199,7 +202,7 @@ def duration_s(arguments: argparse.Namespace) -> float:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    result = Result(bench="published", config={})
+    result = Result(bench="published", config={}, ratio_metric="agreement")
     PROGRESS.so_far = lambda: result
     for published in FIGURES:
         PROGRESS.tell(published.name)

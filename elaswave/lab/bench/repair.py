@@ -234,8 +234,9 @@ def worker_id(rank: int) -> str:
 
 def mesh(me: Rank, transport: Transport) -> Mesh:
     """Create this rank's end of a communicator between forked ranks."""
-    own_id = worker_id(me.rank)
-    return Mesh(worker_id=own_id, host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S)
+    return Mesh(
+        worker_id=worker_id(me.rank), host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S
+    )
 
 
 def world(me: Rank, transport: Transport) -> Mesh:
@@ -265,18 +266,18 @@ def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str
     return measured
 
 
-def ratio(above: Sequence[float], below: Sequence[float]) -> Spread:
-    return spread(paired_ratios(above, below))
-
-
 def ratios_of(measured: Measured, size: int) -> dict[str, Spread]:
     """Return each contender's time relative to the edit's: to repair the groups, and until every group was used."""
     repaired = {name: measured[name]["recovered_ms"] for name in CONTENDERS}
     repaired[BEST_PARTIAL] = list(map(min, repaired[PARTIAL], repaired[PARTIAL_BARE]))
-    ratios = {f"{n} / {EDIT}, {size} ranks": ratio(of, repaired[EDIT]) for n, of in repaired.items() if n != EDIT}
+    ratios = {
+        f"{n} / {EDIT}, {size} ranks": spread(paired_ratios(of, repaired[EDIT]))
+        for n, of in repaired.items()
+        if n != EDIT
+    }
     used = {name: measured[name]["every_group_used_ms"] for name in (EDIT, FULL, FULL_LAZY)}
     for name in (FULL, FULL_LAZY):
-        ratios[f"{name} / {EDIT}, every group used, {size} ranks"] = ratio(used[name], used[EDIT])
+        ratios[f"{name} / {EDIT}, every group used, {size} ranks"] = spread(paired_ratios(used[name], used[EDIT]))
     return ratios
 
 

@@ -1,6 +1,7 @@
 """The shape every bench returns: what each contender did, the ratios between them, and whether the targets were met.
 
 Contenders are measured in turns, so ratios are taken repetition by repetition, and their median is what counts.
+JSON has keys for names; people see them in words, with the way that is better.
 """
 
 import json
@@ -8,7 +9,8 @@ import math
 import operator
 import os
 import platform
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from importlib.metadata import version
@@ -19,11 +21,12 @@ from typing import Any, TextIO
 
 from rich.console import Group, RenderableType
 from rich.markup import escape
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.base.formatting import for_json
+from elaswave.lab.bench.metrics import HIGHER_IS_BETTER, LOWER_IS_BETTER, WORDS
 
 Measured = Mapping[str, Mapping[str, Sequence[float]]]  # contender -> metric -> one value per repetition
 
@@ -117,6 +120,28 @@ class Result:
     targets: list[Target] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)  # what a reader must know to judge the figures
     compact: bool = False  # people see only medians, because there are many
+    ratio_metric: str = ""  # what all ratios compare, unless each one's name says so
+    words: Mapping[str, str] = field(default_factory=dict)  # what people see for parts of names, such as a contender
+
+    def title(self, name: str) -> str:
+        """Return the name of a row, or a note, as people see it."""
+        return _reworded(name, {**_KEYS_IN_NAMES, **self.words})
+
+
+_SEPARATOR = re.compile("(, |: |; | / )")  # between the parts of a name
+_WITHOUT_UNIT = {metric: words.partition(" (")[0] for metric, words in WORDS.items()}
+_KEYS_IN_NAMES = {metric: words for metric, words in _WITHOUT_UNIT.items() if "_" in metric}  # the others are words
+
+
+def _reworded(name: str, words: Mapping[str, str]) -> str:
+    """Replace each part of a name for which there are words."""
+    return "".join(words.get(part, part) for part in _SEPARATOR.split(name))
+
+
+def better_way(name: str, *, higher: str = "higher", lower: str = "lower", neither: str = "-") -> str:
+    """Say which way is better for the first part of a name that is a known metric."""
+    metric = next((part for part in _SEPARATOR.split(name) if part in WORDS), "")
+    return higher if metric in HIGHER_IS_BETTER else lower if metric in LOWER_IS_BETTER else neither
 
 
 def machine() -> dict[str, Any]:
@@ -147,7 +172,7 @@ def as_json(result: Result, on: Mapping[str, Any]) -> str:
     values = asdict(result)
     medians = {name: values.median for name, values in result.ratios.items()}
     values |= {"machine": on, "ratios": medians, "ratio_spreads": values["ratios"]}
-    del values["compact"]  # which is about tables
+    del values["compact"], values["ratio_metric"], values["words"]  # which are about tables
     if not result.ratios_by_condition:
         del values["ratios_by_condition"]
     return json.dumps(for_json(values), allow_nan=False)
@@ -157,56 +182,77 @@ def as_table(result: Result) -> RenderableType:
     """Render a result for the terminal: tables of its figures, ratios and targets, followed by its notes."""
     parts: list[RenderableType] = []
     if result.contenders:
-        parts += _medians(result.bench, result.contenders) if result.compact else [_figures(result)]
-    parts += _medians(result.bench, result.ratios_by_condition)
+        parts += _medians(result, result.contenders) if result.compact else [_figures(result)]
+    parts += _medians(result, result.ratios_by_condition, result.ratio_metric)
     if result.ratios:
-        rows = [(name, str(values)) for name, values in result.ratios.items()]
-        parts.append(_table("ratios of paired repetitions", ("ratio", "value"), rows))
+        parts.append(_table("ratios of paired repetitions", ("ratio", "value", "better"), _ratio_rows(result)))
     if result.targets:
-        met = {True: "yes", False: "[bold]no[/bold]"}
-        shown = {HOLDS: lambda value: ""}  # a yes-or-no target shows no value
-        rows = [
-            (t.name, "-" if t.value is None else shown.get(t.goal, _digits)(t.value), t.goal, met[t.met])
-            for t in result.targets
-        ]
-        parts.append(_table("targets", ("target", "value", "goal", "met"), rows))
-    return Group(*parts, *map(Text, result.notes))
+        parts.append(_table("targets", TARGETS_HEADER, target_rows(result)))
+    return Group(*parts, *(Text(result.title(note)) for note in result.notes))
+
+
+def _ratio_rows(result: Result) -> Iterator[tuple[str, str, str]]:
+    """Yield each ratio's name with what it compares, its value, and which of its two sides is the better one."""
+    compared = f", {_WITHOUT_UNIT[result.ratio_metric]}" if result.ratio_metric else ""
+    for name, values in result.ratios.items():
+        better = better_way(result.ratio_metric or name, higher="the first, if above 1", lower="the first, if below 1")
+        yield result.title(name) + compared, str(values), better
+
+
+TARGETS_HEADER = ("target", "value", "goal", "met")
+
+
+def target_rows(result: Result) -> list[tuple[str, str, str, str]]:
+    """Return the cells under `TARGETS_HEADER` for each target; a yes-or-no target shows no value."""
+    return [
+        (
+            result.title(target.name),
+            "-" if target.value is None or target.goal == HOLDS else _digits(target.value),
+            target.goal,
+            "yes" if target.met else "NO",
+        )
+        for target in result.targets
+    ]
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], left: int = 1) -> Table:
     """Build a table whose first `left` columns are aligned left; the others, which have numbers, are aligned right."""
-    table = Table(title=escape(title), title_justify="left")
-    for number, column in enumerate(columns):
-        table.add_column(column, justify="left" if number < left else "right")
+    shown = (Column(name, justify="left" if at < left else "right", overflow="fold") for at, name in enumerate(columns))
+    table = Table(*shown, title=escape(title), title_justify="left")
     for row in rows:
         table.add_row(*row)
     return table
 
 
 def _figures(result: Result) -> Table:
-    table = _table(f"{result.bench}: median [min .. max]", ("contender", "metric", "value", "n"), [], left=2)
+    table = _table(f"{result.bench}: median [min .. max]", ("contender", "what", "value", "better", "n"), [], left=2)
     for name, metrics in result.contenders.items():
         for metric, values in metrics.items():
-            table.add_row(name, metric, str(values), str(values.n))
+            table.add_row(result.title(name), _reworded(metric, WORDS), str(values), better_way(metric), str(values.n))
         table.add_section()
     return table
 
 
-def _medians(bench: str, rows: Mapping[str, Metrics]) -> list[RenderableType]:
+def _medians(result: Result, rows: Mapping[str, Metrics], metric_of_all: str = "") -> list[RenderableType]:
     """Return compact tables with a row of medians for each contender.
 
-    Adjacent contenders share a table if they have the same metrics, and the same prefix before a colon.
+    Adjacent contenders share a table if they have the same metrics, and the same prefix before a colon. With
+    `metric_of_all`, the columns are conditions under which that one metric was taken.
     """
 
     def kind(item: tuple[str, Metrics]) -> tuple[str, tuple[str, ...]]:
         """Return the grouping key of a (name, metrics) row: its prefix before a colon, and its metrics' names."""
         return item[0].rpartition(": ")[0], tuple(item[1])
 
+    way = partial(better_way, higher="; higher is better", lower="; lower is better", neither="")
     return [
         _table(
-            f"{group or bench}: medians",
-            ("contender", *(metric.replace("_", " ") for metric in metrics)),
-            [(name.rpartition(": ")[2], *(_digits(of[metric].median) for metric in metrics)) for name, of in members],
+            f"{group or result.bench}: medians",
+            ("contender", *(_reworded(metric, WORDS) + way(metric_of_all or metric) for metric in metrics)),
+            [
+                (result.title(name.rpartition(": ")[2]), *(_digits(of[metric].median) for metric in metrics))
+                for name, of in members
+            ],
         )
         for (group, metrics), members in groupby(rows.items(), kind)
     ]

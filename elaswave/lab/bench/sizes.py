@@ -6,9 +6,9 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from pathlib import Path
 
 from elaswave.base.formatting import size
+from elaswave.base.host_memory import MemoryGauge
 from elaswave.config import Config, from_mapping
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.errors import BenchError
@@ -62,8 +62,7 @@ def parameters(config: Config) -> int:
 def lack_of_memory(millions: float, workers: int) -> str:
     """Return why so many workers of this size don't fit into this machine's available memory, or "" if they do."""
     needed = round(1e6 * millions * workers * WORKER_BYTES)
-    fields = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-    available = int(fields["MemAvailable"].split()[0]) << 10
+    available = min(pool.free_bytes for pool in MemoryGauge().pools())
     return f"needs about {size(needed)} of memory, and {size(available)} are available" if needed > available else ""
 
 

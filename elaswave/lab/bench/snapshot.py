@@ -19,7 +19,6 @@ NONE = "no copies"
 DEFAULT = "state, 2 copies"
 GOAL = 1.02
 TIMES = ("step_ms", "cpu_per_worker_ms")
-SENT = "sent_per_worker_mib: payload of the snapshots that one worker sends per step"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -75,8 +74,8 @@ def _by_size(arguments: argparse.Namespace, base: Config) -> Result:
     These steps have few tokens, so the result has differences, and not ratios.
     """
     config = {name: getattr(arguments, name) for name in ("workers", "repetitions", "sizes")}
-    about = "added_*: by the snapshots to a step; it doesn't depend on the tokens of a step, of which these have few"
-    result = Result(bench="snapshot", config=config, notes=[about, SENT])
+    about = "what snapshots add to a step doesn't depend on its tokens, of which these steps have few"
+    result = Result(bench="snapshot", config=config, notes=[about])
 
     def add(label: str, measured: Measured) -> Result:
         """Add one size's figures to the result, with the time that snapshots add, once both jobs have some."""
@@ -121,7 +120,6 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
         contenders=summary(measured),
         ratios=ratios,
         targets=[at_most(name, ratio, GOAL) for name, ratio in ratios.items() if name.endswith("step_ms")],
-        notes=[SENT],
     )
 
 

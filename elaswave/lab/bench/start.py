@@ -91,6 +91,7 @@ def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, S
     ratios = {f"{name} / {DDP}": spread(paired_ratios(taken[name], taken[DDP])) for name in taken if name != DDP}
     return Result(
         bench="start",
+        ratio_metric="first_step_s",
         config={"workers": arguments.workers, "repetitions": arguments.repetitions},
         contenders=summary(completed),
         ratios=ratios,

@@ -7,22 +7,25 @@ are. With `--jobs`, whole jobs are timed instead.
 import argparse
 import importlib.util
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from elaswave.base.formatting import counted
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
 from elaswave.lab.bench.result import PROGRESS, Result, Target, at_least, at_most, paired_ratios, spread, summary
+from elaswave.lab.policies import TITLES
+from elaswave.lab.simulator.goodput import OURS
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
 
 if TYPE_CHECKING:  # needs torch
     from elaswave.lab.bench.throughput_emulated import Emulated
 
 SEED = 0
-OURS = "elaswave"
+WITH_DVFS = "elaswave with DVFS"
 RIVALS = ("oobleck", "recycle", "restart", "torchft")
 BOUND_GOAL = 0.95
 PAPER_BOUND_GOAL = 0.97
@@ -82,25 +85,55 @@ def run(arguments: argparse.Namespace) -> Result:
     return time_jobs(arguments.jobs, schedule) if arguments.jobs else simulate(arguments, schedule)
 
 
+def words_of(config: Mapping[str, Any]) -> dict[str, str]:
+    """Return the words by which each row of a result with this config says how it was taken, and whose code ran."""
+    if "grids" in config:  # of real jobs, in which "torchft" is torchft itself
+        return {
+            **{f"{name}'s policy": title for name, title in TITLES.items()},
+            **{grid: f"{grid} (layers sleep)" for grid in config["grids"]},
+            WITH_DVFS: f"{WITH_DVFS} (modelled)",
+        }
+    return {
+        **TITLES,
+        **{f"{case.lost} lost": f"{case.lost} lost, simulated" for case in CASES},
+        "emulated": "beside real processes",
+        "paced": "beside real processes on a wall clock",
+    }
+
+
+def lead_over(result: Result, rival: str) -> str:
+    """Return the range of our simulated throughput over a rival's policy, by the medians of all cases.
+
+    Raises LookupError if the result lacks a case, as the first one has the largest lead.
+    """
+    cases = result.config["cases"]
+    goes_on = [case for case in cases if result.contenders[f"{rival}, {case}"]["share_of_bound"].max > 0]
+    leads = sorted(result.ratios[f"{OURS} / {rival}, {case}"].median for case in goes_on)
+    return f"{leads[0]:.2f}x to {leads[-1]:.2f}x in {counted(len(leads), 'case')}"
+
+
 def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
     """Time real jobs of every contender on these grids, and return their throughput in each phase."""
     from elaswave.lab.bench import contenders, paced
     from elaswave.lab.bench import throughput_jobs as jobs
     from elaswave.lab.bench.miniature import Starter
 
+    config = {
+        "schedule": str(schedule),
+        "layer_s": paced.DEVICE_LAYER_S,
+        "grids": {name: asdict(JOB_GRIDS[name]) for name in grids},
+    }
     result = Result(
         bench="throughput",
-        config={
-            "schedule": str(schedule),
-            "layer_s": paced.DEVICE_LAYER_S,
-            "grids": {n: asdict(JOB_GRIDS[n]) for n in grids},
-        },
+        config=config,
+        ratio_metric="throughput",
+        words=words_of(config),
         notes=[
             f"real jobs whose layers sleep: {1e3 * paced.DEVICE_LAYER_S:g} ms in forward, twice that in backward",
             "share_of_bound: micro-batches per second over those of our healthy job without DVFS, per healthy worker",
             "what is not sleep shares this machine's cores: it favours fewer workers, whose share may exceed 1",
             f"one worker becomes slow, then fails permanently; then {jobs.JOINERS} workers join",
-            "DVFS: the simulated clocks set the pace of the layers, and may rise by a tenth",
+            "DVFS is modelled: simulated clocks set the time that layers sleep, and may rise by a tenth",
             "policies: our versions of these systems' plans after a failure, on our engine",
             "torchft: its own code; its global batch follows the number of workers",
         ],
@@ -109,7 +142,7 @@ def time_jobs(grids: Sequence[str], schedule: Schedule) -> Result:
     with closing(Starter(paced.__name__, contenders.__name__)) as starter:
         for name in grids:
             grid = JOB_GRIDS[name]
-            rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, jobs.WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
+            rivals = (jobs.TORCHFT_POLICY, jobs.RECYCLE_POLICY, WITH_DVFS) if grid.stages > 1 else (jobs.TORCHFT,)
             capacities = jobs.capacities(grid.ranks)
             rates: dict[tuple[str, str], float] = {}  # by contender and phase
             for contender in (OURS, *rivals):
@@ -141,13 +174,16 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             "emulated_message": MACHINE.message,
             "emulated_update": MACHINE.update,
         },
+        ratio_metric="throughput",
+        words=words_of({}),
         notes=[
-            "simulated: the policies' own plans under a virtual clock; recoveries are not in it, see bench mttr",
-            "share_of_bound: throughput over (N - k) / N of the full grid's under the same schedule; filled bubbles",
-            "may carry it a little over 1. ReCycle has its split backward and staggered optimizer, Oobleck its memory",
-            "limit. emulated: real processes, layers and messages, the time modelled, in units of a layer's forward",
-            "paced: the same on a wall clock, with sleep in place of computing; rejected, and in no target, when",
-            "operations took more than 1.05 times as long as they should (overshoot)",
+            "simulated: our versions of the policies under a virtual clock; recoveries are not in it, see bench mttr",
+            "share_of_bound: throughput over (N - k) / N of the full grid's under the same schedule; filled bubbles "
+            "may carry it a little over 1",
+            "ReCycle's policy has its split backward and staggered optimizer, Oobleck's its memory limit",
+            "real processes (emulated) have real layers and messages, and modelled time",
+            "on a wall clock (paced) they sleep in place of computing; a step is rejected, and in no target, when "
+            "operations took more than 1.05 times as long as they should",
             f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot continue, and has no ratio",
         ],
     )
@@ -166,6 +202,9 @@ def simulate(arguments: argparse.Namespace, schedule: Schedule) -> Result:
             ):
                 result.ratios[f"{OURS} / {rival}, {case}"] = spread(each)
         result.targets += targets_of(case, result)
+    for rival, title in TITLES.items():
+        with suppress(LookupError):  # it goes on in no case
+            result.notes.append(f"simulated throughput over {title}: {lead_over(result, rival)}")
     skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
     for how, cases, unit_s in (("emulated", EMULATED, 0.0), ("paced", PACED, UNIT_S)):
         for case in () if skipped[how] else cases:

@@ -22,11 +22,13 @@ from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import paced
+from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.contenders import CONTENDERS
 from elaswave.lab.bench.contenders import TORCHFT as TORCHFT_DEFAULT
 from elaswave.lab.bench.jobs import FaultKind, LoggedCommit, LoggedJob, Processes
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS
+from elaswave.lab.bench.throughput import OURS, WITH_DVFS
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -52,8 +54,6 @@ class PacedContender:
     meets_failure_only: bool = False  # our versions of policies know no more than that
 
 
-OURS = "elaswave"
-WITH_DVFS = "elaswave with DVFS"
 RECYCLE_POLICY = "recycle's policy"
 TORCHFT_POLICY = "torchft's policy"
 TORCHFT = "torchft"
@@ -174,10 +174,8 @@ def _train(config: Config) -> None:
         _follow_clock(layers_of(job).governor)
         model.stage.backward_weight = _at_pace(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        for _ in attempts_made(job, model, optimizer):
+            continue
 
 
 def _follow_clock(governor: Governor) -> None:

@@ -312,9 +312,8 @@ def lighthouse() -> None:
 
     path, settings = sys.argv[2:]
     server = LighthouseServer(bind=f"{LOOPBACK}:0", min_replicas=1, **json.loads(settings))
-    write_file(
-        Path(path), f"http://{LOOPBACK}:{urlsplit(server.address()).port}"
-    )  # its own address has the host's name
+    # The address that the server tells has the host's name, at which it doesn't listen.
+    write_file(Path(path), f"http://{LOOPBACK}:{urlsplit(server.address()).port}")
     signal.pause()
 
 

@@ -33,6 +33,7 @@ from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import fine_tuning
+from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
@@ -66,17 +67,15 @@ class LayersTrainer:
 
     def __init__(self, config: Config) -> None:
         self.job = join(config)
-        self._model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
-        self._optimizer = self.job.shard(optimizer_maker(config.optimizer), self._model, schedule=schedule_of(config))
-        self._attempts = self.job.attempts()
+        model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
+        optimizer = self.job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
+        self._attempts = attempts_made(self.job, model, optimizer)
         METER.follow(self.job.member)
 
     def steps(self, count: int) -> None:
         goal = self.job.step + count
         while self.job.step < goal:
-            with next(self._attempts) as attempt:
-                self._model.forward_backward(attempt.micro_batches)
-                self._optimizer.step()
+            next(self._attempts)
 
     def figures(self) -> dict[str, float | None]:
         """Return the last loss, and the MiB that this worker holds for snapshots of its own and others' shards."""

@@ -1,4 +1,4 @@
-"""`elaswave bench NAME`: measures a claim of the README, with all contenders in turn."""
+"""`elaswave bench NAME`: measures figures of docs/benchmarks.md, with all contenders in turn."""
 
 import argparse
 import importlib
@@ -36,7 +36,7 @@ BENCHES = {
     "snapshot": "cost per step of the snapshots of optimizer state on neighbours",
     "soak": "one job under all kinds of faults for minutes or hours: its bits, speed and memory",
     "start": "time from the command to the end of the first step, compared with torchrun and DDP",
-    "throughput": "throughput after permanent failures, by policy, in simulated time and relative to the bound",
+    "throughput": "throughput after permanent failures, beside our versions of others' policies: simulated, or in jobs",
 }
 WIDTH = 160
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -124,7 +124,7 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
         textwrap.fill(text, 80, initial_indent=f"  {name:<{width - 2}}", subsequent_indent=" " * width)
         for name, text in BENCHES.items()
     ]
-    about = "Measure a claim of the README, with all contenders in turn."
+    about = "Measure figures of docs/benchmarks.md, with all contenders in turn."
     parser = Parser("bench", about, "\n".join(["names:", *lines]))
     parser.add_argument("bench", metavar="NAME", help="one of the names below")
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="see: elaswave bench NAME --help")

@@ -10,6 +10,7 @@ from typing import Any
 
 from rich.console import Console
 
+from elaswave.base.formatting import counted
 from elaswave.cli.arguments import Parser
 from elaswave.config import Config, load
 from elaswave.control.detector import Timeouts
@@ -64,9 +65,8 @@ def run(argv: Sequence[str]) -> int:
             _write(Path(arguments.report), report)
         else:
             rows = summary(study, study.lives())
-    seeds = f"{study.seeds} seed{'s' * (study.seeds > 1)}"
     console = Console()
-    title = f"{cluster.ranks} workers, {study.days:g} days, {seeds}"
+    title = f"{cluster.ranks} workers, {study.days:g} days, {counted(study.seeds, 'seed')}"
     if study.spot is not None:
         counts = study.spot.trace.counts
         title += f"; the trace offers {mean(counts) / max(counts):.1%} of its peak"

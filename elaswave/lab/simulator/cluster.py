@@ -146,7 +146,7 @@ class ControlPlane:
             for number, ranks in enumerate(nodes)
         }
         self._state = MembershipState(view=None, nodes=self._nodes, min_workers=min_workers)
-        self.view = self._next(0.0)
+        self._next(0.0)
 
     def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:
         """Remove the workers of these ranks after a failure, and return the next view."""
@@ -155,9 +155,8 @@ class ControlPlane:
             down = kind is FailureKind.RACK_DOWN
             gone = {self._name(rank) for rank in ranks if self._cluster.node_of(rank) == number}
             node = self._nodes[name]
-            report = self._nodes[name].report
-            left = tuple(worker for worker in report.workers if worker.worker_id not in gone)
-            report = replace(report, workers=left, fates={} if down else dict.fromkeys(gone, Fate.LOST))
+            left = tuple(worker for worker in node.report.workers if worker.worker_id not in gone)
+            report = replace(node.report, workers=left, fates={} if down else dict.fromkeys(gone, Fate.LOST))
             self._nodes[name] = replace(node, standing=Standing.UNKNOWN if down else node.standing, report=report)
         return self._next(now_s)
 
@@ -167,8 +166,7 @@ class ControlPlane:
             self._replacements[rank] += 1
             name = f"node {self._cluster.node_of(rank)}"
             node = self._nodes[name]
-            report = self._nodes[name].report
-            report = replace(report, workers=(*report.workers, self._record(rank)))
+            report = replace(node.report, workers=(*node.report.workers, self._record(rank)))
             self._nodes[name] = replace(node, standing=Standing.LIVE, report=report)
         return self._next(now_s)
 
@@ -186,7 +184,6 @@ class ControlPlane:
                 self._nodes[name] = replace(node, report=replace(node.report, fates={}))
         epoch = self._state.next_epoch + 1
         self._state = replace(self._state, view=view, nodes=self._nodes, vacancies=vacancies, next_epoch=epoch)
-        self.view = view
         return view
 
     def _name(self, rank: int) -> str:

@@ -17,6 +17,7 @@ from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.engines.layers.planner.plan import PASSES
 from elaswave.faults.trace import best_fixed_size
+from elaswave.lab.policies import TITLES
 from elaswave.lab.simulator.agreement import agreement_s
 from elaswave.lab.simulator.cluster import (
     BEYOND_LIMIT,
@@ -401,8 +402,8 @@ PAGE_WIDTH = 160  # characters in a line
 
 
 def by_policy(title: str, rows: Mapping[str, Mapping[str, float]]) -> Table:
-    cells = ((name, *(text.format(**row) for text in COLUMNS.values())) for name, row in rows.items())
-    return _table(title, ("policy", *COLUMNS), cells)
+    cells = ((TITLES.get(name, name), *(text.format(**row) for text in COLUMNS.values())) for name, row in rows.items())
+    return _table(title, ("simulated", *COLUMNS), cells)
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], justify: Any = "right") -> Table:
@@ -432,10 +433,10 @@ def page(report: Mapping[str, Any]) -> str:
     sweeps = {"by_ranks": "Goodput by number of devices", "by_mtbf_h": "By hours between a device's failures"}
     for key, title in sweeps.items():
         sweep = report[key]
-        rows = ((name, *(f"{point['goodput'][name]:.2%}" for point in sweep)) for name in policies)
+        rows = ((TITLES.get(name, name), *(f"{point['goodput'][name]:.2%}" for point in sweep)) for name in policies)
         columns = [f"{point['at']:,.0f}{'*' if point.get('is_beyond_limit') else ''}" for point in sweep]
-        console.print(_table(title, ("policy", *columns), rows if sweep else ()))
-    costs = ((name, f"{row['change_s']:g} s", row["source"]) for name, row in report["costs"].items())
+        console.print(_table(title, ("simulated", *columns), rows if sweep else ()))
+    costs = ((TITLES.get(name, name), f"{row['change_s']:g} s", row["source"]) for name, row in report["costs"].items())
     console.print(_table("What a change costs, beside the lost work", ("policy", "change", "source"), costs, "left"))
     for title, values in (("The cluster; 0 hours mean never", cluster), ("Asked for", report["settings"])):
         console.print(_table(title, ("", ""), ((name, str(value)) for name, value in values.items())))

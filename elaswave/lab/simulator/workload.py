@@ -50,7 +50,6 @@ class ScalePlan:
     loads: np.ndarray  # (P,) work of the busiest member of each stage, in the layers' costs; 0 for an empty stage
     buckets: tuple[tuple[tuple[int, ...], tuple[int, ...]], ...]  # units, and the stages whose members hold them
     clocks: Clocks | None
-    reason: str
 
     def legs(self, micro_batch: int) -> tuple[tuple[int, int, int], ...]:
         """Return which rank computes which layers of a micro-batch, as (rank, start, stop) in order of layers."""
@@ -89,26 +88,17 @@ def plan_at_scale(
     begins = [0, num_micro_batches]
     cuts = Cuts(bounds=np.array(bounds, np.int64), begins=np.array(begins, np.int64))
     loads = loads_of(cuts, profile.costs, counts)
-    kind = "whole cuts"
     if use_fluid and num_stages > 1:
         other = fluid_cuts(profile.costs, capacities, num_micro_batches)
         other_loads = loads_of(other, profile.costs, counts)
         if other_loads.max() < loads.max() and bool(((other_loads > 0) == (counts > 0)).all()):
             cuts = other
             loads = other_loads
-            kind = "fluid cuts"
     clocks = None
     if dvfs is not None:
         clocks = choose(loads.tolist(), dvfs.range_mhz, dvfs.profile, boost=1.1, counts=counts.tolist())
-    share = bound(profile.costs, int(counts.sum()), num_micro_batches) / float(loads.max())
     return ScalePlan(
-        members=members,
-        cuts=cuts,
-        loads=loads,
-        buckets=_buckets(profile, cuts, num_stages),
-        clocks=clocks,
-        reason=f"{counts.sum()} of {len(alive)} workers, stages of {counts.min()}-{counts.max()}, {kind}: "
-        f"{100 * share:.1f} % of the bound" + (f"; clocks: {clocks.reason}" if clocks is not None else ""),
+        members=members, cuts=cuts, loads=loads, buckets=_buckets(profile, cuts, num_stages), clocks=clocks
     )
 
 

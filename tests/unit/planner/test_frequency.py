@@ -105,7 +105,7 @@ def test_who_binds_is_raised_and_who_waits_lowered():
     clocks = choose([1.0, 1.0, 1.25, 1.0], RANGE, DEVICE, boost=1.1)
     assert clocks.mhz == (860, 860, 1100, 860)
     assert clocks.step_s < clocks.before[0]
-    assert clocks.reason == "1 raised to 1100 MHz, 3 lowered to 860 MHz: step time -8.2 %, energy -9.8 %"
+    assert clocks.reason == "1 raised to 1100 MHz, 3 lowered to 860 MHz; modelled: step time -8.2 %, energy -9.8 %"
 
 
 def test_what_is_balanced_stays():
@@ -189,7 +189,7 @@ def test_the_profile_is_that_of_the_settings():
 def test_the_least_numbers_that_make_sense_are_taken():
     assert choose([0.0, 0.5], [1], DEVICE, counts=[0, 1]).mhz == (1, 1)
     assert choose_again(choose([1.0], RANGE, DEVICE), [1]).mhz == (1,)
-    assert choose([0.0], RANGE, DEVICE).reason == "1 lowered to 500 MHz: step time +0.0 %, energy +0.0 %"
+    assert choose([0.0], RANGE, DEVICE).reason == "1 lowered to 500 MHz; modelled: step time +0.0 %, energy +0.0 %"
     assert choose([1.0], [1100, 1200], DEVICE).mhz == (1100,)
     for counts in ([1], [1, -1]):
         with pytest.raises(ValueError, match=r"counts = \(1,"):

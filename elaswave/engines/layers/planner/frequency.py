@@ -259,7 +259,7 @@ def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
 def _describe_clocks(
     request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]
 ) -> str:
-    """Say which clocks were raised or lowered, and the effect; `before` and `after` are (seconds, joules)."""
+    """Say which clocks were raised or lowered, and the modelled effect; `before` and `after` are (seconds, joules)."""
     nominal_mhz = request.nominal_mhz
     rows = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
     moved = {
@@ -277,7 +277,7 @@ def _describe_clocks(
         return f"all stay at {nominal_mhz} MHz"
     before_s, before_j = before
     after_s, after_j = after
-    return f"{', '.join(parts)}: step time {_change(before_s, after_s)}, energy {_change(before_j, after_j)}"
+    return f"{', '.join(parts)}; modelled: step time {_change(before_s, after_s)}, energy {_change(before_j, after_j)}"
 
 
 def _change(before: float, after: float) -> str:

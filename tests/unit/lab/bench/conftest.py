@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from elaswave.lab.bench.metrics import WORDS
 from elaswave.lab.cli.bench import run
 
 
@@ -23,6 +24,9 @@ def bench(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
             found = getattr(module, part)[other] if isinstance(other, slice) else other
             monkeypatch.setattr(module, part, found)
         assert run([name, *words, "--json"]) == 0
-        return json.loads(capsys.readouterr().out)
+        result = json.loads(capsys.readouterr().out)
+        metrics = {metric for of_contender in result["contenders"].values() for metric in of_contender}
+        assert not [metric for metric in metrics if not WORDS.keys() & metric.split(", ")], "give them words"
+        return result
 
     return call

@@ -2,10 +2,13 @@
 
 import io
 import json
+import re
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
 
+from elaswave.lab.bench.metrics import HIGHER_IS_BETTER, LOWER_IS_BETTER, NEITHER_IS_BETTER, WORDS
 from elaswave.lab.bench.result import (
     Result,
     as_json,
@@ -91,6 +94,43 @@ def test_many_contenders_have_a_row_of_medians_each() -> None:
     lines = out.getvalue().splitlines()
     assert [line.strip() for line in lines if line.strip().endswith("medians")] == ["digits: medians", "b: medians"]
     assert any(line.replace("│", " ").split() == ["SGD", "0.200", "8.00"] for line in lines)
+
+
+def rows_of(result: Result) -> list[list[str]]:
+    out = io.StringIO()
+    Console(file=out, width=250).print(as_table(result))
+    return [[cell.strip() for cell in re.split("[│┃]", line)[1:-1]] for line in out.getvalue().splitlines()]
+
+
+def test_rows_say_in_words_what_they_are_and_which_way_is_better() -> None:
+    metrics = ("redo_s", "micro_batches_per_s", "recovered_ms, 4 ranks", "kills")
+    result = Result(bench="b", config={}, contenders={"a": dict.fromkeys(metrics, spread(1))}, words={"a": "ours"})
+    assert [(name, what, better) for name, what, _, better, _ in filter(None, rows_of(result))][1:] == [
+        ("ours", "part of MTTR: rest of step (s)", "lower"),
+        ("ours", "throughput (micro-batches a second)", "higher"),
+        ("ours", "until the repaired groups work (ms), 4 ranks", "lower"),
+        ("ours", "kills", "-"),
+    ]
+    header = next(filter(None, rows_of(replace(result, compact=True))))
+    assert header[2] == "throughput (micro-batches a second); higher is better"
+
+
+@pytest.mark.parametrize(
+    ("name", "ratio_metric", "title", "better"),
+    [
+        ("a / b", "throughput", "a / b, throughput", "the first, if above 1"),
+        ("a / b, stall_s", "", "a / b, MTTR less a usual step", "the first, if below 1"),
+        ("simulated / published, throughput", "agreement", "simulated / published, throughput, 1 if they agree", "-"),
+    ],
+)
+def test_a_ratio_says_which_side_is_better(name: str, ratio_metric: str, title: str, better: str) -> None:
+    result = Result(bench="b", config={}, ratios={name: spread(2)}, ratio_metric=ratio_metric)
+    assert [title, "2.00 [2.00 .. 2.00]", better] in rows_of(result)
+    assert json.loads(as_json(result, {}))["ratios"] == {name: 2}
+
+
+def test_no_metric_is_better_in_two_ways() -> None:
+    assert len(WORDS) == len(LOWER_IS_BETTER) + len(HIGHER_IS_BETTER) + len(NEITHER_IS_BETTER)
 
 
 def test_machine_tells_what_figures_depend_on() -> None:

@@ -3,14 +3,18 @@
 import json
 import os
 import signal
+from contextlib import nullcontext
 
 import pytest
 
+from elaswave.base.device import CPU
 from elaswave.config import from_mapping
+from elaswave.engines.layers.governor import Governor, WorkerLocation
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import paper, paper_claims, sizes, snapshot, throughput_jobs
+from elaswave.lab.bench import paced, paper, paper_claims, sizes, snapshot, throughput_jobs
 from elaswave.lab.bench.jobs import LoggedCommit, RecoveryCost, outcome
 from elaswave.lab.cli.bench import BENCHES, run
+from elaswave.run.events import Recorder
 
 LOST_S = {"elaswave-loop": 0.5, "elaswave-sharded": 1.7, "elaswave-pipeline": 0.1, "torchft-tuned": 2.75}
 RATES = {"elaswave": 11.0, "elaswave with DVFS": 12.1, "recycle's policy": 8.0, "torchft's policy": 5.5}
@@ -60,15 +64,35 @@ def test_the_page_is_made_of_stored_results(folder, capsys):
     assert table in capsys.readouterr().out
     ours = [line.split(" | ")[2] for line in table.splitlines()[2:]]
     assert ours == [
-        *("1.38x", "not measured", "2.00x", *["not measured"] * 4),
+        *("not measured", "1.38x in the best of these cases, 2x6"),
+        *("not measured", "2.00x in the best of these cases, 2x6"),
+        *["not measured"] * 3,
         "100M parameters: own loop 500 ms, sharded 1.70 s, pipeline 100 ms, tuned torchft 2.75 s",
-        "1.10x the throughput after a failure",
+        "1.10x the throughput without DVFS, after a failure",
         "10M parameters: 7 ms more a step, 4 ms of a worker's processor",
     ]
     assert "`elaswave bench throughput --jobs 2x6`" in table
     page = (folder / "paper.html").read_text()
     assert page.count("<svg") == 2 + 2 + 3 + 1
     assert "needs &lt;more&gt;" in page
+    assert "elaswave with DVFS (modelled)" in page
+
+
+def test_a_simulated_lead_is_a_range_over_all_cases_or_not_given(bench, tmp_path):
+    result = bench("throughput", "--draws", "1", "--no-emulation", "--no-pacing", CASES=slice(2))
+    best, other = (result["ratios"][f"elaswave / recycle, {case}"] for case in result["config"]["cases"])
+
+    def written() -> tuple[str, list[str]]:
+        (tmp_path / "simulated.json").write_text(json.dumps(result))
+        names = [target["name"] for target in bench("paper", "--folder", str(tmp_path), "--parts")["targets"]]
+        return (tmp_path / "paper.md").read_text().splitlines()[2], names
+
+    row, targets = written()
+    assert f"| {other:.2f}x to {best:.2f}x in 2 cases | our version of its policy; simulated |" in row
+    assert "elaswave / torchft's policy (our version), 2x6, 1 lost, simulated" in targets
+    assert all("simulated" in name for name in targets[1:])
+    del result["contenders"]["recycle, 4x4, 1 lost"]  # as if the bench was stopped after its best case
+    assert "not measured" in written()[0]
 
 
 def test_goals_of_recovery_are_shares_of_the_time_of_torchft(folder, bench):
@@ -124,6 +148,17 @@ def test_a_model_has_the_size_that_was_asked_for(millions):
 
 def test_snapshots_by_size_are_the_default_ones():
     assert snapshot.contenders(from_mapping({}))[snapshot.DEFAULT].snapshot == from_mapping({}).snapshot
+
+
+def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypatch):
+    monkeypatch.setattr(paced, "DEVICE", paced.Device())
+    governor = Governor(from_mapping({"dvfs": {"backend": "simulated"}}), Recorder())
+    throughput_jobs._follow_clock(governor)
+    governor.open(WorkerLocation(rank=0, local_rank=0, cores=[0]))
+    assert governor.throttled(nullcontext, CPU) is nullcontext
+    assert paced.DEVICE.clock_slowdown() == 1
+    monkeypatch.setattr(Governor, "slowdown", 0.9)
+    assert paced.DEVICE.clock_slowdown() == 0.9
 
 
 def commit(slot, step, t, pid=1):

@@ -112,11 +112,11 @@ def test_a_worker_that_comes_back_takes_its_rank_again() -> None:
 
 def test_views_are_those_of_the_membership() -> None:
     world = ControlPlane(CLUSTER, 1)
-    assert world.view.ranks() == tuple(range(32))
     assert world.lose([3, 17], FailureKind.DOWN, 1.0).reason == "lost rank 3; lost rank 17"
-    assert world.join([17], 2.0).reason == "joined rank 17"
-    assert world.view.epoch == 3
-    assert world.view.ranks() == tuple(rank for rank in range(32) if rank != 3)
+    view = world.join([17], 2.0)
+    assert view.reason == "joined rank 17"
+    assert view.epoch == 3
+    assert view.ranks() == tuple(rank for rank in range(32) if rank != 3)
 
 
 @pytest.mark.parametrize(("name", "value"), [("ranks", 0), ("hang_share", 1.5), ("slowdown", 0.5), ("mtbf_h", -1.0)])

@@ -111,7 +111,7 @@ def test_clocks_are_one_for_each_stage():
     assert plan.clocks is not None
     assert plan.clocks.mhz == (710, 810, 1100)
     assert plan.clocks.step_s < plan.loads.max()
-    assert plan.reason.startswith("11 of 12 workers, stages of 3-4, whole cuts: 81.8 % of the bound; clocks: 4 raised")
+    assert plan.clocks.reason.startswith("4 raised")
 
 
 def test_pipelines_that_lack_a_worker_stand_still():
