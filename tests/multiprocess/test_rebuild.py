@@ -5,6 +5,7 @@ import select
 import signal
 import socket
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -65,11 +66,11 @@ def test_rebuilt_groups_of_survivors_add_up() -> None:
 
 def listening_hosts() -> set[str]:
     """The addresses at which this process waits for TCP connections."""
+    paths = [path for path in Path("/proc/self/fd").iterdir() if path.is_socket()]
     hosts = set()
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy:
-            is_listening = copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-            if is_listening and copy.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN) != socket.AF_UNIX:
+    for path in paths:
+        with suppress(OSError), socket.socket(fileno=os.dup(int(path.name))) as copy:  # gloo may close it meanwhile
+            if copy.family != socket.AF_UNIX and copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                 hosts.add(copy.getsockname()[0])
     return hosts
 

@@ -181,8 +181,8 @@ def _result(arguments: argparse.Namespace, runs: Sequence[Mapping[str, Mapping[s
             *worker_costs.targets(measured, arguments.workers),
         ],
         words={
-            metric: f"{what}: {TIMES} times the size / the usual size"
-            for metric, what in (("cpu_s", "processor time"), ("mib", "memory"))
+            **{name: f"{name}: {TIMES} times the size / the usual size" for name in ratios},
+            "resume_s": "from a resume to the first new step (s)",  # elsewhere a phase of a recovery
         },
         notes=[NOTES[part] for part in arguments.parts],
         compact=not {"size", "length"}.intersection(arguments.parts),

@@ -26,7 +26,6 @@ LOWER_IS_BETTER: Mapping[str, str] = {
     "lost_s": "time lost until the replacement's first step (s)",
     "healthy_step_s": "usual step (s)",
     **{f"{phase}_s": f"part of MTTR: {phase_title(phase)} (s)" for phase in (*Phase, "redo")},
-    "resume_s": "from a resume to the first new step (s)",
     "replacement_s": "from a kill to the replacement's first step (s)",
     "the library's resume_s": "the library's own resume (s)",
     "first_step_s": "from the command to the first step (s)",

@@ -21,6 +21,7 @@ from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
+from elaswave.lab.bench.jobs import STOP_TIMEOUT_S
 from elaswave.launch import bootstrap
 from elaswave.launch.agent.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.agent.started_script import StartedScript
@@ -35,7 +36,6 @@ from elaswave.run.monitor.runs import read_history
 SECRET = "0123456789abcdef0123456789abcdef"
 STACKS = "elaswave.lab.bench.stacks"
 LOG_BYTES = 6000
-STOP_TIMEOUT_S = 20.0
 WAIT_TIMEOUT_S = 200.0  # for a job of seconds, on a machine that others use, too
 STACKS_S = 1.0
 LEAVE_TIMEOUT_S = 20.0

@@ -24,7 +24,7 @@ from elaswave.launch import bootstrap
 from elaswave.run import run_folder
 
 PARTS = {
-    "simulated": "throughput --draws 1 --no-emulation --no-pacing",
+    "simulated": "throughput --no-emulation --no-pacing",
     "communicator": "communicator --parts recovery --ranks 32 --repetitions 3",
     "migration": "migration --widths 384 --repetitions 1",
     "deviation": "consistency --pretrained 10",

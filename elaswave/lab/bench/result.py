@@ -121,16 +121,17 @@ class Result:
     notes: list[str] = field(default_factory=list)  # what a reader must know to judge the figures
     compact: bool = False  # people see only medians, because there are many
     ratio_metric: str = ""  # what all ratios compare, unless each one's name says so
-    words: Mapping[str, str] = field(default_factory=dict)  # what people see for parts of names, such as a contender
+    words: Mapping[str, str] = field(default_factory=dict)  # what people see for names or their parts; these come first
 
     def title(self, name: str) -> str:
         """Return the name of a row, or a note, as people see it."""
-        return _reworded(name, {**_KEYS_IN_NAMES, **self.words})
+        return _reworded(self.words.get(name, name), {**_KEYS_IN_NAMES, **self.words})
 
 
 _SEPARATOR = re.compile("(, |: |; | / )")  # between the parts of a name
 _WITHOUT_UNIT = {metric: words.partition(" (")[0] for metric, words in WORDS.items()}
-_KEYS_IN_NAMES = {metric: words for metric, words in _WITHOUT_UNIT.items() if "_" in metric}  # the others are words
+# Other metrics are plain words, which may mean something else in a name.
+_KEYS_IN_NAMES = {metric: words for metric, words in _WITHOUT_UNIT.items() if re.search("_|^mib$", metric)}
 
 
 def _reworded(name: str, words: Mapping[str, str]) -> str:
@@ -228,7 +229,13 @@ def _figures(result: Result) -> Table:
     table = _table(f"{result.bench}: median [min .. max]", ("contender", "what", "value", "better", "n"), [], left=2)
     for name, metrics in result.contenders.items():
         for metric, values in metrics.items():
-            table.add_row(result.title(name), _reworded(metric, WORDS), str(values), better_way(metric), str(values.n))
+            table.add_row(
+                result.title(name),
+                _reworded(metric, {**WORDS, **result.words}),
+                str(values),
+                better_way(metric),
+                str(values.n),
+            )
         table.add_section()
     return table
 
@@ -248,7 +255,10 @@ def _medians(result: Result, rows: Mapping[str, Metrics], metric_of_all: str = "
     return [
         _table(
             f"{group or result.bench}: medians",
-            ("contender", *(_reworded(metric, WORDS) + way(metric_of_all or metric) for metric in metrics)),
+            (
+                "contender",
+                *(_reworded(metric, {**WORDS, **result.words}) + way(metric_of_all or metric) for metric in metrics),
+            ),
             [
                 (result.title(name.rpartition(": ")[2]), *(_digits(of[metric].median) for metric in metrics))
                 for name, of in members

@@ -8,6 +8,7 @@ import os
 import runpy
 import shutil
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -261,9 +262,8 @@ def torchft(worker: Worker) -> None:
         for name, part in parts.items():
             part.load_state_dict(values[name])
 
-    _keep_torchft_on_loopback()
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=worker.timeout),
+        pg=_on_loopback(ProcessGroupGloo(timeout=worker.timeout)),
         min_replica_size=1,
         load_state_dict=load,
         state_dict=lambda: {name: part.state_dict() for name, part in parts.items()},
@@ -284,23 +284,32 @@ def torchft(worker: Worker) -> None:
             worker.log(manager.current_step(), begun)
 
 
-def _keep_torchft_on_loopback() -> None:
-    """Make torchft's manager and its server of checkpoints, which ask for no password, listen on loopback only.
+def _on_loopback(group: Any) -> Any:
+    """Make the store of torchft's process group listen on loopback only, and so the servers of later managers.
 
-    Neither has an option for its address. These names are those of the release that the extra `bench` pins, and `patch`
-    raises an error if another one lacks them.
+    None of them asks for a password, or has an option for its address. These names are those of the release that the
+    extra `bench` pins, and `patch` raises an error if another one lacks them. Returns the group.
     """
     from http.server import ThreadingHTTPServer
 
+    from torch.distributed import TCPStore
     from torchft.coordination import ManagerServer
 
+    listener = socket.create_server((LOOPBACK, 0))
+    store = TCPStore(
+        *listener.getsockname(), is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
+    patch.object(group, "_rendezvous_store", store).start()
     stand_ins = {
         "manager.ManagerServer": lambda **options: ManagerServer(**options | {"bind": f"{LOOPBACK}:0"}),
         "checkpointing.http_transport._IPv6HTTPServer": lambda _, handler: ThreadingHTTPServer((LOOPBACK, 0), handler),
-        "checkpointing.http_transport.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),  # for the server's URL
+        # Both tell others to find them by the host's name.
+        "checkpointing.http_transport.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
+        "process_group.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
     }
     for name, stand_in in stand_ins.items():
         patch(f"torchft.{name}", stand_in).start()
+    return group
 
 
 def lighthouse() -> None:

@@ -111,11 +111,9 @@ class MirroredMesh(mesh.Mesh):
 
     def request_link(self, peer: str) -> None:
         """Do nothing, as the other workers are only simulated."""
-        pass
 
     def _wait_until_linked(self, peers: Collection[str]) -> None:
         """Return at once, as the other workers are only simulated."""
-        pass
 
     def await_device(self, event: torch.Event) -> None:
         event.synchronize()

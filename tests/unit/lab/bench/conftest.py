@@ -26,7 +26,9 @@ def bench(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -
         assert run([name, *words, "--json"]) == 0
         result = json.loads(capsys.readouterr().out)
         metrics = {metric for of_contender in result["contenders"].values() for metric in of_contender}
-        assert not [metric for metric in metrics if not WORDS.keys() & metric.split(", ")], "give them words"
+        unknown = [metric for metric in metrics if not WORDS.keys() & metric.split(", ")]
+        has_made_up_parts = isinstance(instead.get("PARTS"), dict)
+        assert has_made_up_parts or not unknown, "give them words in lab/bench/metrics.py"
         return result
 
     return call

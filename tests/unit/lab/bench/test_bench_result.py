@@ -82,7 +82,7 @@ def test_table_shows_everything_literally() -> None:
     out = io.StringIO()
     Console(file=out, width=120).print(as_table(RESULT))
     text = out.getvalue()
-    for part in ("example: median [min .. max]", "2.00 [1.00 .. 3.00]", "10.0", ">= 5", "yes", "no", ".[bench]"):
+    for part in ("example: median [min .. max]", "2.00 [1.00 .. 3.00]", "10.0", ">= 5", "yes", "NO", ".[bench]"):
         assert part in text
 
 
@@ -103,16 +103,17 @@ def rows_of(result: Result) -> list[list[str]]:
 
 
 def test_rows_say_in_words_what_they_are_and_which_way_is_better() -> None:
-    metrics = ("redo_s", "micro_batches_per_s", "recovered_ms, 4 ranks", "kills")
+    metrics = ("redo_s", "resume_s", "micro_batches_per_s", "recovered_ms, 4 ranks", "kills")
     result = Result(bench="b", config={}, contenders={"a": dict.fromkeys(metrics, spread(1))}, words={"a": "ours"})
     assert [(name, what, better) for name, what, _, better, _ in filter(None, rows_of(result))][1:] == [
         ("ours", "part of MTTR: rest of step (s)", "lower"),
+        ("ours", "part of MTTR: resume (s)", "lower"),
         ("ours", "throughput (micro-batches a second)", "higher"),
         ("ours", "until the repaired groups work (ms), 4 ranks", "lower"),
         ("ours", "kills", "-"),
     ]
     header = next(filter(None, rows_of(replace(result, compact=True))))
-    assert header[2] == "throughput (micro-batches a second); higher is better"
+    assert header[3] == "throughput (micro-batches a second); higher is better"
 
 
 @pytest.mark.parametrize(
