@@ -3,6 +3,10 @@
 import os
 import select
 import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -60,7 +64,26 @@ def test_rebuilt_groups_of_survivors_add_up() -> None:
             assert sums["healthy pipeline 0"] == sums["full pipeline 0"] == 3.0
 
 
-def test_every_way_to_repair_is_measured() -> None:
+def listening_hosts() -> set[str]:
+    """The addresses at which this process waits for TCP connections."""
+    paths = [path for path in Path("/proc/self/fd").iterdir() if path.is_socket()]
+    hosts = set()
+    for path in paths:
+        with suppress(OSError), socket.socket(fileno=os.dup(int(path.name))) as copy:  # gloo may close it meanwhile
+            if copy.family != socket.AF_UNIX and copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                hosts.add(copy.getsockname()[0])
+    return hosts
+
+
+def test_every_way_to_repair_is_measured_on_loopback_only(monkeypatch: pytest.MonkeyPatch) -> None:
+    inherited = listening_hosts()
+    timed = repair.Contestant._timed
+
+    def watched(*arguments: Any) -> None:
+        assert listening_hosts() - inherited <= {"127.0.0.1", "::1"}
+        timed(*arguments)
+
+    monkeypatch.setattr(repair.Contestant, "_timed", watched)
     measured = repair.measure(4, 1, 100)
     assert set(measured) == set(repair.CONTENDERS)
     assert all(values[0] > 0 for metrics in measured.values() for values in metrics.values())

@@ -4,13 +4,11 @@ The jobs are those of `light_nodes`.
 """
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 
 from elaswave.control.detector import Timeouts
-from elaswave.errors import BenchError
 from elaswave.lab.bench import light_nodes
+from elaswave.lab.bench.jobs import run_python
 from elaswave.lab.bench.light_nodes import CALM_S, CROWDED_NODES, Case
 from elaswave.lab.bench.result import Measured, Target, at_most, holds, spread
 
@@ -19,10 +17,9 @@ RANKS = (64, 256, 1024)
 RANKS_MIN = 5 * PER_NODE
 CROWDED_LEASE_S = 20.0
 NOTE = (
-    f"control: real node services, {PER_NODE} light workers each. cpu_s and sent (messages besides heartbeats): of the "
-    f"coordinator, until {CALM_S:g} s after all nodes have the view, which takes view_s; expelled: healthy workers; "
-    f"elected: coordinators. Timeouts are the defaults; more than {CROWDED_NODES} nodes on one machine get a lease of "
-    f"{CROWDED_LEASE_S:g} s"
+    f"control: real node services, {PER_NODE} light workers each. Processor time and messages besides heartbeats are "
+    f"the coordinator's, until {CALM_S:g} s after all nodes have the view. Timeouts are the defaults; more than "
+    f"{CROWDED_NODES} nodes on one machine get a lease of {CROWDED_LEASE_S:g} s"
 )
 
 
@@ -41,12 +38,9 @@ def measure(ranks: int, cases: Sequence[Case] = tuple(Case)) -> dict[str, dict[s
     The job is one of `light_nodes`, and the cases follow one another in it.
     """
     lease_s = CROWDED_LEASE_S if ranks // PER_NODE > CROWDED_NODES else Timeouts().suspicion_s
-    command = [sys.executable, "-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
-    timeout_s = 2 * light_nodes.TIMEOUT_S * len(cases)
-    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
-    if done.returncode:
-        raise BenchError(f"the job of {ranks} light workers ended with {done.returncode}:\n{done.stderr[-4000:]}")
-    lines = zip(cases, done.stdout.splitlines(), strict=True)
+    words = ["-m", light_nodes.__name__, str(ranks), str(PER_NODE), str(lease_s), *cases]
+    output = run_python(f"the job of {ranks} light workers", words, 2 * light_nodes.TIMEOUT_S * len(cases))
+    lines = zip(cases, output.splitlines(), strict=True)
     return {contender_name(case, ranks): json.loads(line)[case] for case, line in lines}
 
 
@@ -63,4 +57,4 @@ def targets(measured: Measured, sizes: Sequence[int]) -> Iterator[Target]:
         )
         yield holds(f"{ranks} ranks: nobody healthy is expelled, no needless failover", is_unharmed)
         goal_s = 1.0 if ranks <= 1024 else 5.0
-        yield at_most(f"{ranks} ranks: cpu_s of a dead node", spread(by_case[Case.NODE]["cpu_s"]), goal_s)
+        yield at_most(f"{ranks} ranks: processor time for a dead node, s", spread(by_case[Case.NODE]["cpu_s"]), goal_s)

@@ -15,17 +15,20 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from elaswave.config import Config, DvfsBackend, Schedule, from_mapping, load_command
+from elaswave.config import Config, Schedule, from_mapping, load_command
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.dvfs.build import Simulated
+from elaswave.engines.layers.governor import Governor
+from elaswave.engines.selection import layers_of
 from elaswave.errors import BenchError
 from elaswave.job import join
 from elaswave.lab.bench import paced
+from elaswave.lab.bench.attempts import attempts_made
 from elaswave.lab.bench.contenders import CONTENDERS
 from elaswave.lab.bench.contenders import TORCHFT as TORCHFT_DEFAULT
 from elaswave.lab.bench.jobs import FaultKind, LoggedCommit, LoggedJob, Processes
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS
+from elaswave.lab.bench.throughput import OURS, WITH_DVFS
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
@@ -51,8 +54,6 @@ class PacedContender:
     meets_failure_only: bool = False  # our versions of policies know no more than that
 
 
-OURS = "elaswave"
-WITH_DVFS = "elaswave with DVFS"
 RECYCLE_POLICY = "recycle's policy"
 TORCHFT_POLICY = "torchft's policy"
 TORCHFT = "torchft"
@@ -168,17 +169,22 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
 def _train(config: Config) -> None:
     """Train as one worker of a timed job, with layers that sleep for their time on the simulated device."""
-    if config.dvfs.backend is DvfsBackend.SIMULATED:  # all contenders' layers take equally long at the nominal clock
-        device = Simulated(config.dvfs)
-        paced.DEVICE.clock_slowdown = device.profile.slowdown(device.range_mhz(0)[-1])
     with join(config) as job:
         model = job.pipeline(paced.OnDevice(config.model, backward=1), paced.Numbers(config))
+        _follow_clock(layers_of(job).governor)
         model.stage.backward_weight = _at_pace(model.stage.backward_weight)
         optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        for _ in attempts_made(job, model, optimizer):
+            continue
+
+
+def _follow_clock(governor: Governor) -> None:
+    """Make the layers' time follow the governor's clock, and nothing else of a pass.
+
+    The throttle would also stretch Python's time and the waits for a core, and only for the contender with DVFS.
+    """
+    governor.throttled = lambda mark_part, *_: mark_part
+    paced.DEVICE.clock_slowdown = lambda: governor.slowdown
 
 
 def _at_pace(backward_weight: Callable[[int, int, int], None]) -> Any:

@@ -8,16 +8,20 @@ import os
 import runpy
 import shutil
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
+from urllib.parse import urlsplit
 
 from elaswave.base.files import write_file
+from elaswave.base.interfaces import GLOO_VARIABLE, NCCL_VARIABLE
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
@@ -27,6 +31,8 @@ FOR_DEEPSPEED = {"DS_ACCELERATOR": "cpu"}  # looked at when DeepSpeed is importe
 TOLD = "ELASWAVE_BENCH_TOLD"  # environment variable by which workers learn what to do, as JSON
 CHECKPOINTS = "checkpoints"  # folder of checkpoints that several workers write, in that of the logs
 MANAGER_TIMEOUT_S = 30
+LOOPBACK = "127.0.0.1"
+ON_LOOPBACK = {GLOO_VARIABLE: "lo", NCCL_VARIABLE: "lo"}  # or these listen on an interface that others reach
 
 
 def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -257,14 +263,14 @@ def torchft(worker: Worker) -> None:
             part.load_state_dict(values[name])
 
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=worker.timeout),
+        pg=_on_loopback(ProcessGroupGloo(timeout=worker.timeout)),
         min_replica_size=1,
         load_state_dict=load,
         state_dict=lambda: {name: part.state_dict() for name, part in parts.items()},
         replica_id=f"replica_{worker.rank}",
         timeout=timedelta(seconds=MANAGER_TIMEOUT_S),
         heartbeat_interval=timedelta(milliseconds=worker.options["heartbeat_ms"]),
-        hostname="localhost",
+        hostname=LOOPBACK,
     )
     model = DistributedDataParallel(manager, worker.workload.model)
     optimizer = Optimizer(manager, worker.workload.optimizer(model))
@@ -278,6 +284,34 @@ def torchft(worker: Worker) -> None:
             worker.log(manager.current_step(), begun)
 
 
+def _on_loopback(group: Any) -> Any:
+    """Make the store of torchft's process group listen on loopback only, and so the servers of later managers.
+
+    None of them asks for a password, or has an option for its address. These names are those of the release that the
+    extra `bench` pins, and `patch` raises an error if another one lacks them. Returns the group.
+    """
+    from http.server import ThreadingHTTPServer
+
+    from torch.distributed import TCPStore
+    from torchft.coordination import ManagerServer
+
+    listener = socket.create_server((LOOPBACK, 0))
+    store = TCPStore(
+        *listener.getsockname(), is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
+    patch.object(group, "_rendezvous_store", store).start()
+    stand_ins = {
+        "manager.ManagerServer": lambda **options: ManagerServer(**options | {"bind": f"{LOOPBACK}:0"}),
+        "checkpointing.http_transport._IPv6HTTPServer": lambda _, handler: ThreadingHTTPServer((LOOPBACK, 0), handler),
+        # Both tell others to find them by the host's name.
+        "checkpointing.http_transport.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
+        "process_group.socket": SimpleNamespace(gethostname=lambda: LOOPBACK),
+    }
+    for name, stand_in in stand_ins.items():
+        patch(f"torchft.{name}", stand_in).start()
+    return group
+
+
 def lighthouse() -> None:
     """Run torchft's coordinator, the lighthouse, until killed, and write its address atomically to a file.
 
@@ -285,10 +319,10 @@ def lighthouse() -> None:
     """
     from torchft.coordination import LighthouseServer
 
-    path = Path(sys.argv[2])
-    settings = json.loads(sys.argv[3])
-    server = LighthouseServer(bind="[::]:0", min_replicas=1, **settings)
-    write_file(path, server.address())
+    path, settings = sys.argv[2:]
+    server = LighthouseServer(bind=f"{LOOPBACK}:0", min_replicas=1, **json.loads(settings))
+    # The address that the server tells has the host's name, at which it doesn't listen.
+    write_file(Path(path), f"http://{LOOPBACK}:{urlsplit(server.address()).port}")
     signal.pause()
 
 
