@@ -48,9 +48,8 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     """
     engine = member.engine
     client = member.client
-    view = member.view
+    view = member.entered_view
     timeout_s = member.checkpoints.stop_estimate.timeout_s
-    assert view is not None
     engine.wait_for_copies()
     group = engine.group_with_state(member.world())
     if not replaced and set(group.members) <= set(leaving):

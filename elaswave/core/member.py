@@ -354,6 +354,12 @@ class Member:
         return self.views.current
 
     @property
+    def entered_view(self) -> View:
+        """The same as `view`, for a worker that is known to have a rank."""
+        assert self.views.current is not None, "the first recovery enters a view"
+        return self.views.current
+
+    @property
     def newer_views(self) -> list[View]:
         """Received views that are newer than `view`, oldest first."""
         return self.views.newer

@@ -163,9 +163,8 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
 def report_recovery(member: Member, fields: RecoveryFields) -> None:
     """Write the event of the last recovery; a new worker does so when it has the state."""
     recovery = member.last_recovery
-    view = member.view
+    view = member.entered_view
     assert recovery is not None
-    assert view is not None
     member.recorder.emit(
         Recovered,
         lost=[lost.rank for lost in lost_between(recovery.before, view)] if recovery.before else [],

@@ -77,8 +77,7 @@ class Restart:
     def num_coming(self) -> int:
         """The number of replacements that are not members of this worker's view yet."""
         client = self._member.client
-        view = self._member.view
-        assert view is not None
+        view = self._member.entered_view
         return len({*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()})
 
     def agree_on_coming(self, group: Group) -> int:

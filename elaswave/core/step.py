@@ -163,8 +163,7 @@ def _leave_with_nodes(member: Member, group: Group, signals: Mapping[str, int]) 
 
     They leave after the same step, also those that have not read their node's message yet.
     """
-    assert member.view is not None
-    node_ids = {peer.worker_id: peer.node_id for peer in member.view.members}
+    node_ids = {peer.worker_id: peer.node_id for peer in member.entered_view.members}
     node_signals = {node_ids[worker_id]: signal for worker_id, signal in signals.items()}
     member.leavers |= {worker_id for worker_id in group.members if node_ids[worker_id] in node_signals}
     member.client.is_interrupted |= node_signals.get(member.client.node_id) == SIGINT

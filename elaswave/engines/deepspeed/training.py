@@ -111,6 +111,11 @@ class Training(Engine):
         self._loss = 0.0
         self._speed_reports: list[Sequence[int]] = []
 
+    @property
+    def _known_batch(self) -> Batch:
+        assert self.batch is not None, "the first recovery chooses it"
+        return self.batch
+
     def identity(self) -> dict[str, str]:
         """Return the settings that decide the results; the number of workers is not among them, as it may differ."""
         settings = {
@@ -128,13 +133,12 @@ class Training(Engine):
 
     def offer_micro_batches(self) -> Iterator[int]:
         """Yield this worker's micro-batches of the next step; lost members are detected in between."""
-        assert self.batch is not None
         group = self.member.world()
         clock = self.member.recorder.clock
         self._step_began_s = clock.monotonic()
-        share = self.batch.share(group.rank, group.size)
+        share = self._known_batch.share(group.rank, group.size)
         step = self.member.step + 1
-        for number in self.engine.offer_micro_batches(step, share, self.batch.num_micro_batches, group.size):
+        for number in self.engine.offer_micro_batches(step, share, self._known_batch.num_micro_batches, group.size):
             self.member.mesh.poll()
             self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
@@ -158,13 +162,12 @@ class Training(Engine):
 
     def reduce(self) -> None:
         """Vote on the step, and exchange the losses; DeepSpeed sums the gradients only within its own step."""
-        assert self.batch is not None
         member = self.member
         group = member.world()
         step = member.step + 1
         member.mesh.poll()
         self.state.wait_for_copies()
-        share = list(self.batch.share(group.rank, group.size))
+        share = list(self._known_batch.share(group.rank, group.size))
         self._voted_epoch = member.entered_epoch
         self._voted_share = share
         gradients = [(number, 0, 1) for number in share]  # layers 0 to 1: the model counts as one layer
@@ -178,7 +181,7 @@ class Training(Engine):
         member.reach(StepPart.REDUCE)
         del self.state.layouts[1:]  # all copies in the newest layout are complete
         losses = [struct.unpack("<d", struct.pack("<q", report[0]))[0] for report in reports]
-        self._loss = sum(losses) / self.batch.num_micro_batches
+        self._loss = sum(losses) / self._known_batch.num_micro_batches
         self._speed_reports = [report[1:] for report in reports]
 
     def update(self) -> None:
@@ -188,10 +191,10 @@ class Training(Engine):
         """Copy the updated state for a recovery, and commit the step by exchanging its digest with all members."""
         member = self.member
         step = member.step + 1
-        assert self.batch is not None
-        assert member.view is not None
         member.reach(StepPart.COMMIT)
-        digest = self.state.commit(step, self._loss, step * self.batch.train_batch_size, member.view, member.world())
+        digest = self.state.commit(
+            step, self._loss, step * self._known_batch.train_batch_size, member.entered_view, member.world()
+        )
         return StepResult(number=step, loss=self._loss, seconds=self._step_age_s(), digest=digest)
 
     def _step_age_s(self) -> float:
@@ -236,8 +239,7 @@ class Training(Engine):
         return {engine.ALONE: GroupSpec((self.member.client.worker_id,))}
 
     def describe_plan(self) -> str:
-        assert self.batch is not None
-        return _describe_shares(self.batch, self.member.size)
+        return _describe_shares(self._known_batch, self.member.size)
 
     def costs_version(self) -> list[int]:
         return self.speeds.version()
@@ -278,9 +280,8 @@ class Training(Engine):
         member = self.member
         group = self.member.world()
         is_newcomer = not self.state.layouts
-        assert member.view is not None
         try:
-            restored = self.state.restore(member.view, group, has_begun=member.has_committed_step)
+            restored = self.state.restore(member.entered_view, group, has_begun=member.has_committed_step)
         except Unrecoverable as error:
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
@@ -317,8 +318,7 @@ class Training(Engine):
         )
 
     def worker_to_relieve(self) -> str | None:
-        assert self.batch is not None
-        return self.speeds.worker_to_relieve(self.member, self.batch)
+        return self.speeds.worker_to_relieve(self.member, self._known_batch)
 
     def note_relieved(self, rank: int) -> None:
         """Note that a standby replaces the straggler of this rank."""

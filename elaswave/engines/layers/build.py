@@ -385,9 +385,8 @@ class WarmupCosine:
     def jump(self, step: int) -> None:
         """Set the learning rates to those of a step, without going through the steps before it."""
         self._step = step
-        warmup_steps = self._config.warmup_steps
         for group, rate, end in zip(self._groups, self._rates, self._ends, strict=True):
-            group["lr"] = rate_at(step, self._steps, peak=rate, end=end, warmup_steps=warmup_steps)
+            group["lr"] = rate_at(step, self._steps, peak=rate, end=end, warmup_steps=self._config.warmup_steps)
 
     def step(self) -> None:
         self.jump(self._step + 1)

@@ -71,7 +71,6 @@ def _gather_buckets(
     on_device = dict[BucketKey, torch.Tensor]()
     pieces = dict(shards.layout.pieces(shards.index))
     optimizer = shards.optimizer
-    dtype = stage.weights.dtype
     device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
         collective_backend = via(group)
@@ -83,7 +82,7 @@ def _gather_buckets(
             stage.weights.mark_filled(key, version)
             continue
         own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
-        own_part = copy_to_device(own_part, stage.device).to(dtype)
+        own_part = copy_to_device(own_part, stage.device).to(stage.weights.dtype)
         on_device[key] = own_part
         if group.size > 1:
             on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))

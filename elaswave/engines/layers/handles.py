@@ -135,8 +135,7 @@ class ModelHandle:
     def _check_weights(self) -> None:
         """Raise ConfigError if the script has changed weights or `requires_grad`; rebind parameters that have moved."""
         stage = self.stage
-        engine = self._engine
-        member = engine.member
+        member = self._engine.member
         collected = self._collected
         self._collected = None
         if member.has_committed_step:

@@ -33,11 +33,10 @@ class PlanNews:
 
         Only the first worker that was also in the old plan tells.
         """
-        assert member.view is not None
         old_plan = self._plan
         old_ranks = self._ranks
         self._plan = plan
-        self._ranks = member.view.ranks()
+        self._ranks = member.entered_view.ranks()
         self._has_changed_in_view = plan.epoch == old_plan.epoch
         old_workers = set(old_plan.worker_ids)  # a newcomer doesn't know what has changed
         speaker = next((worker_id for worker_id in plan.worker_ids if worker_id in old_workers), None)

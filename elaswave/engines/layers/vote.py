@@ -138,19 +138,20 @@ class _Sections:
         lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits]
         lengths += [size.num_row_words, size.num_experts, size.num_shards]
         self.values = np.zeros(sum(lengths), np.int64) if values is None else values
-        views = iter(np.split(self.values, np.cumsum(lengths[:-1])))
-        self.num_losses = next(views)
-        self.loss_bits = next(views)
-        self.targets = next(views)
-        self.weight_bits = next(views)
-        self.layers_by_micro_batch = next(views)
-        self.micro_batches_by_layer = next(views)
-        self.limbs = next(views)
-        self.damages = next(views)
-        self.fit = next(views)
-        self.renormalized_rows = next(views)
-        self.expert_loads = next(views)
-        self.digests = next(views)
+        (
+            self.num_losses,
+            self.loss_bits,
+            self.targets,
+            self.weight_bits,
+            self.layers_by_micro_batch,
+            self.micro_batches_by_layer,
+            self.limbs,
+            self.damages,
+            self.fit,
+            self.renormalized_rows,
+            self.expert_loads,
+            self.digests,
+        ) = np.split(self.values, np.cumsum(lengths[:-1]))
 
 
 def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import Notices, worker_log
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.script.loop.status import Attempt
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.undo import Undo
@@ -60,7 +61,7 @@ class Recomputation(NamedTuple):
     weights_digest: int
 
 
-class RunAhead:
+class RunAhead(SnapshotPart):
     """Tracks the pending step, and queues the chunks of its snapshot during the next step.
 
     The engine's hooks, such as `before_step`, call the methods of the same name.
@@ -70,10 +71,7 @@ class RunAhead:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._snapshots = engine.shards.snapshots
+        super().__init__(engine)
         self.pending: PendingStep | None = None
         self.must_wait = False
         self._recomputation: Recomputation | None = None

@@ -7,6 +7,7 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.guards import check_same_block
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-class Collectives:
+class Collectives(EnginePart):
     """The communication among the workers of a sharded model, with checks that they all do the same.
 
     Attributes:
@@ -28,9 +29,7 @@ class Collectives:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
+        super().__init__(engine)
         self.wants_only_shapes = False
         self.posted = dict[str, PostedMessages]()
 

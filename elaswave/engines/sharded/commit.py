@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import finish_reads
@@ -10,13 +10,11 @@ from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.committed import state_digest_entry
 from elaswave.engines.sharded.flat_shards import pack_into, pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, changed_numbers
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.links.reports import digest_sums, sparse_rows
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 
 class _StepDigests(NamedTuple):
@@ -33,15 +31,8 @@ class _FrozenChanged(Exception):
         self.numbers = numbers
 
 
-class Commit:
+class Commit(SnapshotPart):
     """The part of the engine that turns the script's present tensors into the newest snapshot."""
-
-    def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
-        self._snapshots = engine.shards.snapshots
 
     def snapshot_start(self) -> None:
         """Take the first snapshot of a loop; initial workers first check that the job fits in memory."""

@@ -14,6 +14,7 @@ from elaswave.engines.sharded.copy_routes import CopyRoute, copy_routes
 from elaswave.engines.sharded.flat_shards import pieces_of
 from elaswave.engines.sharded.frozen import FrozenShard, FrozenWeights, changed_numbers
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.shard_versions import ShardVersion, whole_digest_of
 from elaswave.engines.sharded.snapshots import Snapshots
 from elaswave.engines.sharded.split_state import SplitState, split_state
@@ -39,7 +40,7 @@ def state_digest_entry(of_shard: int, grid: Grid) -> Summary:
     return concatenation([of_shard], lambda digests: whole_digest_of(digests, grid))
 
 
-class CommittedShards:
+class CommittedShards(EnginePart):
     """The committed state that this worker goes back to after a failure.
 
     Attributes:
@@ -48,9 +49,7 @@ class CommittedShards:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
+        super().__init__(engine)
         self.copies = engine.member.config.snapshot.copies
         self.sharded_for: tuple[str, ...] = ()
         self.snapshots = Snapshots(engine)

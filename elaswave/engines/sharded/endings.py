@@ -1,24 +1,17 @@
 """Saves the last committed step, and ends or restarts a sharded job whose script can't go on after a failure."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from elaswave.core.ending import error_after_saving
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import LaunchError, PeerLost
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 LACKS_SHARE = "a worker has failed with its share of an evaluation, outside of the steps of a sharded model"
 
 
-class Endings:
+class Endings(EnginePart):
     """The ways to end or restart the job without losing a step. All workers take the same one together."""
-
-    def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
 
     def save_before_end(self) -> None:
         """Write the committed snapshot, also if checkpoints are off; all members call this."""
@@ -59,9 +52,8 @@ class Endings:
         """
         if self._engine.has_vacancy:
             num_coming = self._member.restart.num_coming
-        checkpoints = self._member.checkpoints
         self.save_before_end()
-        error = LaunchError(f"{why}. {checkpoints.advice()}")
+        error = LaunchError(f"{why}. {self._member.checkpoints.advice()}")
         if not self._member.restart.finds_last_step:
             raise error
         self._member.restart.go_back(why, error, num_coming=num_coming, needs_all=needs_all)

@@ -67,7 +67,6 @@ from elaswave.script.loop.reduction import SideReport
 from elaswave.script.loop.state import adopt_position, script_state_of
 from elaswave.script.loop.step import Step
 from elaswave.state import states
-from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.sharded_leaves import replace_marks
 
@@ -514,9 +513,6 @@ class ShardedEngine(LoopEngine):
 
     def carried_groups(self) -> list[Group]:
         return self.collectives.carried_groups()
-
-    def carry(self, device: torch.device, work: Callable[[CollectiveGroup], object], axes: str) -> bool:
-        return self.collectives.carry(device, work, axes)
 
     def launch_posted(self) -> None:
         self.collectives.launch_posted()

@@ -9,6 +9,7 @@ As in `served_check`, a difference only makes all workers recompute another work
 
 from typing import TYPE_CHECKING
 
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.links.reports import digest_sums
 from elaswave.state.numerics.digests import combine
 
@@ -16,12 +17,11 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class FirstRound:
+class FirstRound(EnginePart):
     """Digests the sums after the first round of each pass, and compares them when a new worker repeats that pass."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
+        super().__init__(engine)
         self._step = 0
         # digests of the gradient sums in `_step`, by pass, number of workers and scales
         self._digests = dict[tuple[int, ...], int]()

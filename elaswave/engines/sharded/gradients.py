@@ -79,7 +79,7 @@ class ShardedGradients(Gradients):
             self._numerics,
             sharded_parts,
             exponents[size:],
-            engine.carry,
+            engine.collectives.carry,
             lambda: engine.grid,
             engine.batch_weight,
             lambda: engine.loop.rechecks.wants_audit,
@@ -112,10 +112,9 @@ class ShardedGradients(Gradients):
         Return false if none are retained, so that the batches must be computed again.
         """
         engine = self._engine
-        loop = engine.loop
         if not self.are_retained:
             return False
-        cast(MixedSums, self._sums).sum_again(len(loop.assignment.all_batches))
+        cast(MixedSums, self._sums).sum_again(len(engine.loop.assignment.all_batches))
         if engine.has_lost_member:
             raise PeerLost(engine.member.newest_epoch())
         return True

@@ -14,6 +14,7 @@ from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.flat_shards import largest_shard
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
@@ -59,7 +60,7 @@ def fit_of(wanted: Footprint, measured: Footprint, spare_bytes: int) -> Fit:
     return Fit.STATE if MARGIN * state_growth <= spare_bytes + measured.sums_bytes else Fit.NOTHING
 
 
-class Headroom:
+class Headroom(EnginePart):
     """Estimates from the peak memory of past steps whether the present members' shards fit on their devices.
 
     Attributes:
@@ -67,9 +68,7 @@ class Headroom:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._member = engine.member
-        self._loop = engine.loop
+        super().__init__(engine)
         self.fit = Fit.STEP
         self._peak_bytes = 0
         # of the grids in which this worker has completed a step, the one with the fewest shards

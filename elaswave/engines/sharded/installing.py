@@ -1,7 +1,7 @@
 """Loads a snapshot or a checkpoint into the script's objects, sharded for the present workers."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -13,24 +13,16 @@ from elaswave.engines.sharded.fsdp.default_group import make_group
 from elaswave.engines.sharded.fsdp.in_place import end_passes, reshard_units
 from elaswave.engines.sharded.headroom import Fit
 from elaswave.engines.sharded.loading import filled, free_shards
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import ConfigError
 from elaswave.script.loop.state import load_state
 from elaswave.state.sharded_leaves import ShardedLeaf, marked_leaves
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
-
-class Installer:
+class Installer(SnapshotPart):
     """The part of a recovery or a resume that changes the script's models and optimizers."""
-
-    def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
 
     def install(self, unsharded: Any, old_state: SplitState) -> None:
         """Reshard the script's objects for the present members, and load the committed shard into them.

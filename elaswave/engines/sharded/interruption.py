@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.errors import PeerLost
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class Interruption:
+class Interruption(SnapshotPart):
     """The place at which a failure has interrupted this worker's script, and the way from there into the recovery.
 
     Attributes:
@@ -26,10 +27,7 @@ class Interruption:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
+        super().__init__(engine)
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False

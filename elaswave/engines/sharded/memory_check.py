@@ -69,11 +69,10 @@ def check_devices(engine: "ShardedEngine") -> None:
     may_narrow = this_worker.is_unedited and "numerics" not in member.config.training.model_fields_set
 
     def judge(model: ModelSize) -> Verdict:
-        numerics = engine.gradients.numerics
         return judge_devices(
             model,
             _shards(engine),
-            numerics,
+            engine.gradients.numerics,
             capacity,
             may_narrow=may_narrow,
             is_resumed=member.step > 0,

@@ -20,6 +20,7 @@ from elaswave.base.patches import Patch
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.fsdp.default_group import in_backward
 from elaswave.engines.sharded.fsdp.in_place import end_passes
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.sums import WEIGHED_TOO_LATE
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.script.kept import is_sharded
@@ -52,7 +53,7 @@ class Weights(NamedTuple):
     factor: float
 
 
-class MixedGradients:
+class MixedGradients(EnginePart):
     """Wraps `torch.autograd.backward`, so that each loss is scaled by its share of the group's mean weight.
 
     The engine's hooks, such as `after_batch`, call the methods of the same name.
@@ -62,8 +63,7 @@ class MixedGradients:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
+        super().__init__(engine)
         self._torch_backward: Callable[..., None] | None = None
         self._weights: Weights | None = None
         self.tell_factor: Callable[[float], None] = lambda _: None

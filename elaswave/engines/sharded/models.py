@@ -18,6 +18,7 @@ from elaswave.engines.sharded.fsdp.unit_collectives import (
 from elaswave.engines.sharded.fsdp.units import Unit, block_names, units_of
 from elaswave.engines.sharded.guards import refuse_global_batch
 from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.served_check import ServedGather
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.errors import ConfigError, NotElastic
@@ -26,13 +27,11 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class ShardedModels:
+class ShardedModels(EnginePart):
     """The link between the script's FSDP2 units and the engine."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
+        super().__init__(engine)
         self.meshes = Meshes()
 
     def connect(self) -> None:

@@ -3,28 +3,19 @@
 from collections.abc import Sequence
 from dataclasses import astuple
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
 from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.errors import Differs
 from elaswave.links.group import GroupSpec
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
-
-class Placement:
+class Placement(SnapshotPart):
     """The part of the engine that knows which worker has which shard, and which workers compute together."""
-
-    def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
-        self._snapshots = engine.shards.snapshots
 
     def layout(self) -> list[Any]:
         """Return what a new worker must know of the sharding: the script's grid, and sizes of snapshot buffers."""

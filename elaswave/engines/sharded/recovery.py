@@ -13,6 +13,7 @@ from elaswave.engines.sharded import memory_check
 from elaswave.engines.sharded.fsdp.in_place import end_passes
 from elaswave.engines.sharded.gathered import as_shards
 from elaswave.engines.sharded.headroom import Fit
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.restoring import LOST_WITH_HOLDERS, NEEDS_FIRST_SHARDS, have_snapshots
 from elaswave.engines.sharded.split_state import SplitState
 from elaswave.errors import Unrecoverable
@@ -27,15 +28,11 @@ LEFT_TOO_SOON = "a worker has failed while the script left its loop, before the 
 FAILED_IN_RESUME = "a worker has failed before the state of the checkpoint had a snapshot"
 
 
-class Recovery:
+class Recovery(SnapshotPart):
     """The decisions of a recovery: which state the workers go back to, and how their scripts go on from it."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
-        self._snapshots = engine.shards.snapshots
+        super().__init__(engine)
         self._is_installed = False  # the last resharding has run to its end
 
     def redistribute_state(self, *, is_new_view: bool) -> None:

@@ -13,6 +13,7 @@ from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded.flat_shards import packed
 from elaswave.engines.sharded.fsdp.meshes import grid_of
 from elaswave.engines.sharded.headroom import Fit
+from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.engines.sharded.resharding import layout
 from elaswave.engines.sharded.shard_versions import ShardVersion, newest
 from elaswave.errors import LaunchError, Unrecoverable
@@ -50,15 +51,11 @@ def have_snapshots(reports: Sequence[dict[str, Any]]) -> bool:
     return any(cut >= 0 for report in reports for _, cut in report["agreed"])
 
 
-class Restorer:
+class Restorer(SnapshotPart):
     """The part of a recovery that works on snapshots, and leaves the script's objects as they are."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
-        self._shards = engine.shards
-        self._snapshots = engine.shards.snapshots
+        super().__init__(engine)
         self._begins_later_training = engine.loop.workers.has_state
         self.equal_to_files: list[int] = []  # numbers of the frozen parameters whose initial shards equal their files
 

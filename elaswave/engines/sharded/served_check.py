@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.engines.sharded.master_weights import Bucket
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
@@ -29,12 +30,11 @@ class _Served(Exception):
     """Ends FSDP2's `unshard` before it keeps anything: this worker needs no unsharded weights."""
 
 
-class ServedCheck:
+class ServedCheck(EnginePart):
     """The check of a batch by one worker, the checker, to which the other workers only serve their shards."""
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
+        super().__init__(engine)
         self._is_serving = False
         engine.loop.rechecks.can_be_served = self._is_possible
 

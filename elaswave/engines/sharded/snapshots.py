@@ -255,8 +255,7 @@ class Snapshots:
 
     def nodes(self) -> list[str]:
         """Return the node id of each member that has the state, by rank."""
-        view = self._engine.member.view
-        assert view is not None
+        view = self._engine.member.entered_view
         node_ids = {peer.worker_id: peer.node_id for peer in view.members}
         return [node_ids[worker_id] for worker_id in self._workers.ids]
 

@@ -14,6 +14,7 @@ from elaswave.base.device import CPU
 from elaswave.core.collective_backend import gather_json
 from elaswave.core.replacements import PATIENCE
 from elaswave.engines.sharded.flat_shards import buffer_bytes
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import Unrecoverable
 from elaswave.script.loop.step import Step
 from elaswave.script.variables.objects import is_of_product
@@ -26,7 +27,7 @@ ARRIVAL_S = 0.25  # a hot standby is a member by then
 REPLAY_S = 0.5  # its replay may take so much longer than `PATIENCE` steps
 
 
-class Swap:
+class Swap(EnginePart):
     """Decides whether a standby joins the interrupted step, and brings it to where the survivors are.
 
     Attributes:
@@ -35,9 +36,7 @@ class Swap:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
+        super().__init__(engine)
         self.is_under_way = False
         self.has_communicated = False
         self._agreements = 0  # the workers' count of votes when the step began
@@ -144,8 +143,8 @@ class Swap:
         size = member.world().size
         if size == len(loop.workers.ids):
             return
-        assert member.view is not None
-        are_all_there = size == len(self._engine.shards.sharded_for) and member.view.main in ("", *loop.workers.ids)
+        has_main = member.entered_view.main in ("", *loop.workers.ids)
+        are_all_there = has_main and size == len(self._engine.shards.sharded_for)
         if not all(gather_json(loop.workers.group, are_all_there and self._is_worthwhile)):
             return
         step = self._step

@@ -16,6 +16,7 @@ from elaswave.core.joining import patience_for_others_s
 from elaswave.core.views import first_interrupting
 from elaswave.engines.sharded.checkpoints import ServedParts
 from elaswave.engines.sharded.grid import lacking_ranks
+from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import Fenced, PeerLost
 from elaswave.state.zero.ring import RestorePlan
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
 
 
-class Vacancy:
+class Vacancy(EnginePart):
     """The wait of the survivors while a model-parallel group is incomplete.
 
     Attributes:
@@ -34,9 +35,7 @@ class Vacancy:
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
-        self._engine = engine
-        self._loop = engine.loop
-        self._member = engine.member
+        super().__init__(engine)
         self.plan: RestorePlan | None = None
         self.members: tuple[str, ...] = ()
         self._node_ids = set[str]()  # the job's nodes when all groups were last complete
@@ -155,10 +154,9 @@ class Vacancy:
             member.client.depart()
             note_departure(member, LEAVES)
             raise Fenced(LEAVES)
-        assert member.view is not None
         deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
         while leaving & {*member.client.newest_view.worker_ids()}:
-            if first_interrupting(member.view, member.newer_views, is_recovered=True):
+            if first_interrupting(member.entered_view, member.newer_views, is_recovered=True):
                 break  # after that failure, they may not know that they are to leave
             member.client.wait_view(member.newest_epoch(), deadline)
         raise PeerLost(member.newest_epoch())

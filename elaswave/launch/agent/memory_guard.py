@@ -59,7 +59,7 @@ class MemoryGuard:
         with self._changed:
             growing = [*self._standbys, *(worker for worker in workers if not worker.has_trained)]
         needed_bytes = bytes_needed(self._worker_bytes, [host_memory.peak_bytes(process.pid) for process in growing])
-        room = self._room()
+        room = room_in(self._gauge.pools(), are_workers_measured=self.are_workers_measured)
         if needed_bytes <= room.spare_bytes:
             return ""
         return f"it needs {size(needed_bytes)} and a reserve of {size(room.reserve_bytes)}, but {room.describe()}"
@@ -101,9 +101,6 @@ class MemoryGuard:
     def _measure(self, workers: Sequence[WorkerProcess]) -> None:
         """Update the largest peak memory of any worker, which is the size that a standby is expected to reach."""
         self._worker_bytes = max([self._worker_bytes, *(host_memory.peak_bytes(worker.pid) for worker in workers)])
-
-    def _room(self) -> Room:
-        return room_in(self._gauge.pools(), are_workers_measured=self.are_workers_measured)
 
     # -- in its own thread -------------------------------------------------------------------------------------
 

@@ -93,17 +93,14 @@ class Remap:
         self._tag = tag
         dtypes = {name: tensor.dtype for name, tensor in target.tensors.items()} if kinds is None else kinds
         self._kinds = dict(sorted(dtypes.items()))
-        self._element_bytes = sum(dtype.itemsize for dtype in self._kinds.values())
         self._packed: list[tuple[int, torch.Tensor]] = []
         self._sends: list[PendingMessage] = []
         self._receives: list[_Receive] = []
-        self.bytes_sent = 0
-        self.bytes_kept = 0
         remote = [transfer for transfer in plan if transfer.source != transfer.destination]
         self._incoming = [transfer for transfer in remote if transfer.destination == self._own_id]
         outgoing = [transfer for transfer in remote if transfer.source == self._own_id]
         self._outgoing = self._messages(outgoing, "destination")
-        self.bytes_received = self._element_bytes * _size(self._incoming)
+        self.bytes_received = sum(dtype.itemsize for dtype in self._kinds.values()) * _size(self._incoming)
 
     def start(self) -> Self:
         """Post all messages, and copy local data meanwhile."""
@@ -141,7 +138,6 @@ class Remap:
                 if key not in messages:
                     messages[key] = self._pack(kind, dtype, transfers)
                 self._packed.append((peer, messages[key]))
-        self.bytes_sent = sum(message.nbytes for _, message in self._packed)
 
     def send(self) -> None:
         self._sends += [
@@ -153,7 +149,6 @@ class Remap:
         """Return functions that copy local data, piece by piece; they need no messages."""
         copies: list[Callable[[], object]] = []
         for run in self._local_runs():
-            self.bytes_kept += run.size * self._element_bytes
             for start in range(0, run.size, PIECE_ELEMENTS):
                 stop = min(start + PIECE_ELEMENTS, run.size)
                 for kind, dtype in self._kinds.items():

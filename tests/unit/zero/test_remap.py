@@ -11,7 +11,7 @@ from support.fake_group import FakeNetwork
 
 from elaswave.base.ranges import Ranges, count
 from elaswave.errors import PeerLost
-from elaswave.state.zero.layout import Layout, addends, cut, route, supply
+from elaswave.state.zero.layout import Layout, addends, cut, diff, route, supply
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 
 KINDS = {"master": torch.float32, "steps": torch.int64, "low": torch.bfloat16, "flag": torch.uint8}
@@ -45,7 +45,7 @@ def run(old: Layout, new: Layout, names: list[str], holders: list[list[str]], ow
         if name in owners:
             expected = part(state, new, owners.index(name))
             assert all(torch.equal(target.tensors[kind], expected.tensors[kind]) for kind in KINDS)
-    assert sum(remap.bytes_sent for remap in remaps) == network.bytes == sum(r.bytes_received for r in remaps)
+    assert network.bytes == sum(r.bytes_received for r in remaps)
     return remaps
 
 
@@ -64,8 +64,8 @@ def test_every_new_shard_is_filled(sizes, before, after, kind, other, data):
     holders = [data.draw(st.lists(st.sampled_from(names), min_size=1, max_size=3, unique=True)) for _ in range(before)]
     owners = data.draw(st.permutations(names))[:after]
     remaps = run(old, new, names, holders, owners)
-    moved = sum(r.bytes_received + r.bytes_kept for r in remaps)
-    assert moved == sum(sizes) * sum(dtype.itemsize for dtype in KINDS.values())
+    moved = sum(transfer.stop - transfer.start for transfer in diff(old, new, holders, owners))
+    assert sum(r.bytes_received for r in remaps) == moved * sum(dtype.itemsize for dtype in KINDS.values())
 
 
 def test_one_message_per_pair_of_workers_and_kind():
@@ -151,7 +151,7 @@ def test_weights_are_rounded_once_for_all_who_want_them(dtype):
         expected = torch.cat([rounded[a:b] for a, b in wanted[name]])
         assert torch.equal(target.tensors["master"], expected)
     moved = sum(t.stop - t.start for t in plan if t.source != t.destination)
-    assert network.bytes == 2 * moved == sum(remap.bytes_sent for remap in remaps)
+    assert network.bytes == 2 * moved
 
 
 @given(st.sampled_from([torch.int64, torch.float32]), st.data())
@@ -244,9 +244,9 @@ def test_what_several_get_is_packed_once():
     network = FakeNetwork(names)
     sent: list[torch.Tensor] = []
     network.groups[0].isend = lambda tensor, dst, tag=0, **options: sent.append(tensor)
-    remap = Remap(network.groups[0], plan, {0: state}, kinds={"master": torch.bfloat16}).start()
+    Remap(network.groups[0], plan, {0: state}, kinds={"master": torch.bfloat16}).start()
     assert [tensor.data_ptr() for tensor in sent] == [sent[0].data_ptr()] * 2
-    assert remap.bytes_sent == 2 * 2 * 512
+    assert sent[0].nbytes == 2 * 512
 
 
 def test_what_is_copied_can_be_left_to_another_thread():

@@ -22,7 +22,7 @@ class Meter:
     """Sums the time of passes per leg, over committed steps, until they are reported."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
-        self._now = clock.monotonic
+        self.now = clock.monotonic
         self._wall = clock.wall
         self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
         self._sums: dict[PassKey, list[float]] = {}  # seconds and work of committed steps
@@ -44,9 +44,6 @@ class Meter:
         self._timed_legs.clear()
         self._is_on = is_whole_step
 
-    def now(self) -> float:
-        return self._now()
-
     def should_time_layers(self, start: int) -> bool:
         """Return whether to time each layer of this pass.
 
@@ -56,13 +53,13 @@ class Meter:
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
         """Record when a layer's forward ended, and have the arrival of its output's gradient recorded, too."""
-        self._stamps.append((layer, self._now()))
+        self._stamps.append((layer, self.now()))
         if output is not None and output.requires_grad:
             output.register_hook(partial(self._note_gradient, layer))
 
     def _note_gradient(self, layer: int, gradient: torch.Tensor) -> None:
         """Record that the backward pass has finished the layer above `layer`, whose output gradient has arrived."""
-        self._stamps.append((layer + 1, self._now()))
+        self._stamps.append((layer + 1, self.now()))
 
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         """Record the time since `began` for a pass through the layers [start, stop) that has just ended.
@@ -71,7 +68,7 @@ class Meter:
         """
         if not self._is_on:
             return
-        ended = self._now()
+        ended = self.now()
         self._new_passes.append(((kind, start, stop), ended - began, work))
         if self._stamps:
             self._split_by_layer(kind, start, stop, began, ended)
@@ -160,7 +157,7 @@ class DeviceMeter(Meter):
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
         super().__init__(num_layers, clock)
         self._device = device
-        self._now = self._mark  # in place of the host's clock, as the host runs ahead of the device
+        self.now = self._mark  # in place of the host's clock, as the host runs ahead of the device
         self._marks: list[torch.Event] = []  # this step's timing events; a "time" is an index into these
         self._passes: list[_TimedPass] = []  # passes whose events `commit` will turn into seconds
 
@@ -181,7 +178,7 @@ class DeviceMeter(Meter):
         """Record a pass as `Meter.note_pass` does, but by device events, which `commit` turns into seconds."""
         if not self._is_on:
             return
-        self._passes.append(_TimedPass((kind, start, stop), int(began), int(self._now()), work, self._stamps.copy()))
+        self._passes.append(_TimedPass((kind, start, stop), int(began), int(self.now()), work, self._stamps.copy()))
         self._stamps.clear()
         if kind == FORWARD:
             self._timed_legs.add(start)
