@@ -94,6 +94,11 @@ def peak_bytes(pid: int) -> int:
     return max(status.get("VmHWM", status.get("VmRSS", 0)) - status.get("RssFile", 0) for status in statuses)
 
 
+def resident_bytes(pid: int) -> int:
+    """Return the memory that a process holds now, without mapped files and shared memory; 0 if there is none."""
+    return _numbers_in(Path(f"/proc/{pid}/status")).get("RssAnon", 0)
+
+
 def oom_score_adj() -> int:
     """Return this process's adjustment of the out-of-memory score, which its children inherit."""
     return int(limits.kernel_text(Path("/proc/self/oom_score_adj")) or 0)

@@ -20,13 +20,13 @@ from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import Simulated
 from elaswave.engines.layers.footprint import footprint_of
 from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, clocks_of
-from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory, memory_of, weight_bytes
+from elaswave.engines.layers.planner.memory import Footprint, WorkerMemory, memory_of, peak_of_join, weight_bytes
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
 from elaswave.state.zero import ring
-from elaswave.state.zero.layout import Layout, cut, diff
+from elaswave.state.zero.layout import Layout, diff
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,45 +80,33 @@ def forecast(config: Config, footprint: Footprint, view: View, previous: View | 
     step = table.finish if clocks is None else clocks.step_s
     slowdowns = [1.0] * len(table.busy) if clocks is None else map(clocks.request.profile.slowdown, clocks.mhz)
     busy = tuple(busy * slowdown / step for busy, slowdown in zip(table.busy, slowdowns, strict=True))
-    counts = tuple(map(len, plan.micro_batches))
-    layout = _layout(config, profile, plan)
-    holders = plan.holders(config.snapshot.copies)
-    memory = dict(zip(plan.worker_ids, memory_of(config, footprint, plan, table, layout, holders), strict=True))
     return Forecast(
         view=view,
         plan=plan,
         step=step,
-        counts=counts,
+        counts=tuple(map(len, plan.micro_batches)),
         busy=busy,
         clocks=clocks,
-        layout=layout,
-        holders=holders,
-        memory=memory,
+        layout=plan.shard_layout(profile.unit_elements, parallel.zero_layout),
+        holders=plan.holders(config.snapshot.copies),
+        memory=memory_of(config, footprint, plan, table.ops),
     )
 
 
 def data_to_move(config: Config, footprint: Footprint, before: Forecast, after: Forecast) -> DataToMove:
     """Return how much data the survivors must exchange for the new plan, without new snapshots of shards."""
-    old = before.layout
-    new = after.layout
     survivors = set(after.plan.worker_ids)
     holders = _surviving_holders(before, survivors)
     lost = tuple(
         member.rank
-        for member, held_by, shard in zip(before.view.members, holders, old.shards, strict=True)
+        for member, held_by, shard in zip(before.view.members, holders, before.layout.shards, strict=True)
         if shard and not held_by
     )
     if lost:
         return DataToMove(state_bytes=0, weight_bytes=0, lost=lost)
-    moved = sum(part.stop - part.start for part in diff(old, new, holders, after.plan.worker_ids))
+    moved = sum(part.stop - part.start for part in diff(before.layout, after.layout, holders, after.plan.worker_ids))
     weights = _new_elements(footprint.profile, before.plan, after.plan)
     return DataToMove(state_bytes=moved * footprint.state_bytes, weight_bytes=weights * weight_bytes(config), lost=())
-
-
-def _layout(config: Config, profile: Profile, plan: Plan) -> Layout:
-    """Return how the optimizer state is cut into shards among the workers of a plan."""
-    buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
-    return cut(profile.unit_elements, len(plan.worker_ids), config.parallelism.zero_layout, buckets=buckets)
 
 
 def _surviving_holders(before: Forecast, survivors: Collection[str]) -> list[tuple[str, ...]]:
@@ -189,7 +177,7 @@ def run(argv: Sequence[str]) -> int:
         left = view_of(sorted(set(range(workers)) - lost), per_node, 2)
         after = forecast(config, footprint, left, before.view)
         shown += _plan_table("after", after, workers, lost)
-        shown += _facts(config, before, after, data_to_move(config, footprint, before, after))
+        shown += _facts(config, footprint, before, after)
     console = Console()
     for part in shown:
         console.print(part, highlight=False)
@@ -269,8 +257,9 @@ def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Tex
     return Text(summary + (f" ({lost} failed)" if lost else ""))
 
 
-def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove) -> list[Text]:
+def _facts(config: Config, footprint: Footprint, before: Forecast, after: Forecast) -> list[Text]:
     """Return the lines that sum up a failure: throughput, data to move or lost state, memory, and any pause."""
+    moved = data_to_move(config, footprint, before, after)
     survivors = len(after.view.members)
     total = len(before.view.members)
     speed = before.step / after.step
@@ -291,6 +280,8 @@ def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove)
             f"and {size(moved.weight_bytes)} of weights"
         )
         lines.append(memory_after_failure(before.memory, after.memory, runtime_bytes(config, after.view)))
+    peak = peak_of_join(config, footprint, after.memory, before.memory) + runtime_bytes(config, before.view)
+    lines.append(f"join: up to {size(peak)} of memory when the job grows from {survivors} to {total} workers")
     if survivors < config.elasticity.min_workers:
         lines.append(f"paused: elasticity.min_workers = {config.elasticity.min_workers}; the job waits for workers")
     return [Text(line) for line in lines]

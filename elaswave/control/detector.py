@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class Timeouts:
     """The control plane's timeouts in seconds, and its reaction to a hang.
 
-    All fields but the last four are the settings in `[elasticity]`.
+    All fields but the last five are the settings in `[elasticity]`.
     """
 
     heartbeat_s: float = 0.2  # interval of heartbeats; at most half of `suspicion_s`
@@ -36,6 +36,7 @@ class Timeouts:
     on_hang: str = "auto"
     loss_coalesce_s: float = 0.002  # losses this close together share one view
     join_coalesce_s: float = 0.03  # joins this close together share one view
+    siblings_s: float = 30.0  # how long the ready workers of a new node wait for those that are still starting there
     # least time between two decisions of the primary, for each worker: several times what a decision takes
     decision_gap_s: float = 5e-5
     # how long the first seed waits for an existing primary to contact it before it becomes the primary

@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.worker import late_compiler, unused_settings
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.launch.worker.node_client import BIND, NodeClient
+from elaswave.launch.worker.node_client import BIND, NodeClient, NodeClientCore
 from elaswave.launch.worker.notices import leave_at_notice
 from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
@@ -34,48 +34,30 @@ from elaswave.state.numerics.threads import pin_threads
 SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
 
 
-class SoloClient:
+class SoloClient(NodeClientCore):
     """Replaces a `NodeClient` without a launcher; `release` restores the script's own signal handlers."""
 
     def __init__(self) -> None:
-        self.worker_id = secrets.token_hex(6)
-        self.node_id = "solo"
-        self.host_id = "solo"
-        self.rank = 0
-        self.is_leaving = False
-        self.ready_spares = 0
-        self.coming_ranks: tuple[int, ...] = ()
-        self.was_signalled = False
+        super().__init__(worker_id=secrets.token_hex(6), node_id="solo", host_id="solo", rank=0)
         self.status = 0
-        self.memory_inode = 0
-        self.is_interrupted = False
-        self.node_signal = 0
         self.release: Callable[[], object] = lambda: None
-        self.on_view: Callable[[View], None] | None = None
-        self._view: View | None = None
 
     def join(self, *, address: Mapping[str, object], **_: object) -> View:
         """Create the only view of a job without a launcher, with this process as rank 0, and return it."""
         own_ids = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
-        self._view = View(
-            epoch=1,
-            members=(topology.ViewMember(rank=0, **own_ids, address=address),),
-            reason="one process",
-            lineage=self.worker_id,
+        self._on_new_view(
+            View(
+                epoch=1,
+                members=(topology.ViewMember(rank=0, **own_ids, address=address),),
+                reason="one process",
+                lineage=self.worker_id,
+            )
         )
-        if self.on_view is not None:
-            self.on_view(self._view)
-        return self._view
+        return self.newest_view
 
     def wait_for_local_rank(self, until: object = None) -> tuple[int, bool]:
         """Return the local rank at once, and False, as no other process has held it before."""
         return int(os.environ.get("LOCAL_RANK", "0")), False
-
-    @property
-    def newest_view(self) -> View:
-        if self._view is None:
-            raise RuntimeError("no view before join()")
-        return self._view
 
     def is_interrupted_since(self, epoch: int) -> bool:
         return False

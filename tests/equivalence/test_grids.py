@@ -4,9 +4,11 @@ from pathlib import Path
 
 import pytest
 from support.combinations import every_second
-from support.training import MiniJob, Starter, digests, fault
+from support.training import HELD_S, MiniJob, Starter, digests, fault, wait_until
 
-from elaswave.run.events import Phase, StepPart
+from elaswave.faults.orders import release
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind, Phase, StepPart
 from elaswave.run.monitor.history import History
 
 STAGES = [str(stage) for stage in StepPart]
@@ -82,6 +84,28 @@ def test_another_one_in_every_phase_of_the_recovery(
 ) -> None:
     history = run(starter, folder, stages=2, workers=4, faults=fault([1], "backward") + fault([second], phase))
     assert digests(history) == reference
+
+
+@pytest.mark.parametrize(
+    ("part", "rank"),
+    [
+        ("step", 0),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in [("forward", 2), ("vote", 1), ("commit", 2)]),
+    ],
+)
+def test_a_failure_in_the_first_step_of_a_join_which_has_freed_older_state(
+    starter: Starter, folder: Path, reference: dict[int, str], part: str, rank: int
+) -> None:
+    faults = fault([0], "forward", 3, what="hold", for_s=HELD_S) + fault([rank], part, 4)
+    overrides = ["--parallelism.stages=2", "--snapshot.copies=1", f"--elasticity.hang_s={HELD_S}"]
+    with MiniJob(starter, folder, workers=2, faults=faults, overrides=overrides, replace=False) as job:
+        wait_until(lambda: any(event["kind"] == Kind.FAULT for event in Follower(folder).drain()))
+        job.add_node()
+        wait_until(lambda: job.all_have_joined)
+        release(folder, 0)
+        history = job.wait()
+    assert digests(history) == reference
+    assert len(history.faults) == 2
 
 
 @pytest.mark.smoke

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.agents import COLD
 from support.torchrun_job import ROOT, STEPS, TrainJob
-from support.training import digests
+from support.training import digests, wait_until
 
 from elaswave.cli import check, inject
 from elaswave.errors import ConfigError
@@ -169,6 +169,8 @@ def test_a_late_agent_adds_ranks_and_leaves_without_a_lost_step(job: TrainJob, u
     assert {rank: pids[rank] for rank in first} == first
     view = job.wait_members(list(pids.values()), since)
     job.wait_running(view["epoch"], 4, since)
+    assert view["reason"] == "joined rank 2; joined rank 3"
+    wait_until(lambda: "ranks 2-3 joined from this node; the job has 4 workers now" in job.output(late))
 
     since = job.poll()
     late.send_signal(signal.SIGTERM)

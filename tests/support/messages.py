@@ -3,6 +3,7 @@
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.messages import (
     Activate,
+    AskPreview,
     Await,
     Bye,
     Claim,
@@ -19,6 +20,7 @@ from elaswave.control.protocol.messages import (
     NodeHello,
     NodeWelcome,
     NoSuccessor,
+    Preview,
     Pulse,
     Redirect,
     Report,
@@ -100,6 +102,8 @@ MESSAGES = (
     NoSuccessor(),
     Holders(worker_ids=(WORKER,), failures_max=2),
     Succession(view=None),
+    AskPreview(),
+    Preview(view=VIEW, open_ranks=(0, 2)),
     LeaveSoon(),
     Depart(replace=True),
     Depart(fate=Fate.FINISHED),

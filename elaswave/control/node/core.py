@@ -333,8 +333,6 @@ class NodeCore:
                 self.workers.evict(now, message.worker_id, message.reason, is_deadlocked=message.is_deadlocked)
             case msg.Turned():
                 self.workers.turn_away(now, message)
-            case _:
-                pass
 
     def _take_view(self, now: float, view: View, delta: msg.NewView) -> None:
         """Adopt a view if it is newer, and pass it on to the workers; `delta` is the message that has brought it."""

@@ -82,6 +82,7 @@ class NodeWorkers:
     finished: bool = False
     report_is_due: bool = False  # the primary needs a new report
     trained_ranks: set[int] = field(default_factory=set)  # local ranks of which a worker has taken part in a step
+    holder_ids: tuple[str, ...] = ()  # the workers that have the state, as a local one has reported last
     actions: list[WorkerAction] = field(default_factory=list)
     _workers: dict[str, Worker] = field(default_factory=dict)
     _starting: dict[str, _StartingProcess] = field(default_factory=dict)
@@ -156,6 +157,12 @@ class NodeWorkers:
         return self.expected_workers if self.is_launching else num_starting
 
     @property
+    def _open_ranks(self) -> tuple[int, ...]:
+        """The local ranks that have no member, and are to get one, in ascending order."""
+        taken = {worker.local_rank for worker in self._workers.values() if worker.rank >= 0 and not worker.has_ended}
+        return tuple(sorted(set(range(self.expected_workers)) - taken - self._retired_ranks))
+
+    @property
     def has_left(self) -> bool:
         """Whether all workers of this node have stopped, and the newest view contains none of them.
 
@@ -200,6 +207,9 @@ class NodeWorkers:
                 worker.ends_script |= worker.is_main and message.stage == msg.RESTS
             case msg.Holders():
                 worker.holders = message
+                self.holder_ids = message.worker_ids
+            case msg.AskPreview():
+                self.actions.append(ToWorker(worker_id, msg.Preview(view=self._view, open_ranks=self._open_ranks)))
             case msg.IsMain():
                 worker.is_main = True
                 self._main = worker_id
@@ -237,8 +247,6 @@ class NodeWorkers:
                 if worker.ends_script and worker.join is None:
                     worker.fate = msg.Fate.DEPARTED
                 self._on_death(now, worker, "it closed its connection", kill=False)
-            case _:
-                pass
 
     def _note_progress(self, worker: Worker) -> None:
         """Record that a worker has trained; if its training has ended, keep the final step for the dead workers."""

@@ -1,14 +1,15 @@
-"""Decides whom a primary refuses: nodes beyond the limit, incompatible workers, and workers that come too late."""
+"""Decides whom a primary refuses or delays: nodes beyond the limit or not ready, incompatible and late workers."""
 
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
+from elaswave.base.formatting import counted
 from elaswave.base.topology import View
 from elaswave.control.detector import Standing
 from elaswave.control.primary.actions import Send
 from elaswave.control.primary.compatibility import mismatch
-from elaswave.control.primary.membership import counted
-from elaswave.control.primary.roster import KnownNode, NodeRegistry, ReplicatedState
+from elaswave.control.primary.membership import MembershipState, Status, changes_in
+from elaswave.control.primary.roster import KnownNode, NodeRegistry, ReplicatedState, nodes_of
 from elaswave.control.protocol import messages as msg
 from elaswave.control.size import why_too_large
 
@@ -58,11 +59,19 @@ def _start_time_text(stamp: str) -> str:
     return f"at {day[:4]}-{day[4:6]}-{day[6:]} {time[:2]}:{time[2:4]}:{time[4:]} UTC"
 
 
+def _is_partly_ready(report: msg.Report) -> bool:
+    """Return whether a node has ready workers, and is starting a process for one that it still lacks."""
+    return (
+        bool(report.workers and report.coming) and len(report.workers) + len(report.retired) < report.expected_workers
+    )
+
+
 @dataclass(slots=True)
 class Admission:
     min_nodes: int = 1  # how many nodes the job needs to form
     open_files: int | None = None  # how many the primary's agent may have
     refused: set[str] = field(default_factory=set)  # ids of the workers that were refused, fenced or dismissed
+    partly_ready_since: dict[str, float] = field(default_factory=dict)  # by new node; see `with_whole_nodes`
     _reference: msg.Join | None = None
     _checked: set[str] = field(default_factory=set)
     _first_asked_at: dict[str, float] = field(default_factory=dict)  # when a new node has first asked to join
@@ -110,6 +119,25 @@ class Admission:
         """Return why the job would be too large with `nodes` and the sender of `hello`; empty if it wouldn't."""
         workers = hello.report.expected_workers + sum([node.report.expected_workers for node in nodes])
         return why_too_large(len(nodes) + 1, workers, self.open_files)
+
+    def with_whole_nodes(self, now: float, state: MembershipState, patience_s: float) -> MembershipState:
+        """Return the state in which the ready workers of a new node wait up to `patience_s` for its other ones.
+
+        The members enter every view, one at each step, so a view for each worker would move state back and forth.
+        Nobody waits on a node that has had members, or while the members can't train without newcomers.
+        """
+        known_nodes = nodes_of(state.view) | {vacancy.node_id for vacancy in state.vacancies}
+        self.partly_ready_since = {
+            node_id: self.partly_ready_since.get(node_id, now)
+            for node_id, node in state.nodes.items()
+            if node_id not in known_nodes and _is_partly_ready(node.report)
+        }
+        if not self.partly_ready_since or state.view is None or state.view.successor is not None:
+            return state
+        if changes_in(state).count(Status.ALIVE) < state.min_workers:
+            return state
+        delayed = [state.nodes[node_id] for node_id, at in self.partly_ready_since.items() if now < at + patience_s]
+        return replace(state, waiting=state.waiting | {w.worker_id for node in delayed for w in node.report.workers})
 
     def refuse_incompatible(self, registry: NodeRegistry, *, formed: bool) -> list[Send]:
         """Refuse workers that are incompatible with the members, or with the first worker while there are none.

@@ -295,8 +295,6 @@ class Coordinator:
                 expected = sum(node.report.expected_workers for _, node in self._registry.connected())
                 if (reason := self._failures.add(view, message, expected)) is not None:
                     return self.end_job(now, reason)
-            case _:
-                pass
         return actions
 
     def disconnected(self, now: float, node_id: str) -> list[Action]:
@@ -334,7 +332,8 @@ class Coordinator:
         actions = list[Action]()
         if self.ended or now < self._decides_from:
             return actions
-        is_waiting = self._timers or self._quarantine.waiting or self._complaints.has_overdue(now)
+        delays_newcomers = self._quarantine.waiting or self._admission.partly_ready_since
+        is_waiting = self._timers or delays_newcomers or self._complaints.has_overdue(now)
         has_work = self._has_news or is_waiting or self._registry.standings_changed(now)
         if has_work or self._has_new_waits:
             workers = sum(len(node.report.workers) for node in self._registry.nodes.values())
@@ -394,7 +393,7 @@ class Coordinator:
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
         """Return all that the next membership view depends on, and append the resulting warnings to `actions`.
 
-        It has the nodes' reports, the members that others can't reach, the newcomers that must back off, and the
+        It has the nodes' reports, the members that others can't reach, the newcomers that must wait, and the
         earliest time at which the view may be published.
         """
         if self.replicated.view is not None:
@@ -403,6 +402,7 @@ class Coordinator:
         state = self._complaints.with_unreachable(now, state)
         state, quarantine_events = self._quarantine.with_waiting(now, state)
         actions += quarantine_events
+        state = self._admission.with_whole_nodes(now, state, self.timeouts.siblings_s)
         was_minority = self._timers.minority_until is not None
         may_lose_more = self._registry.may_lose_more_nodes(now, self._timers.cut_since)
         state = self._timers.with_due_times(now, state, may_lose_more_nodes=may_lose_more)

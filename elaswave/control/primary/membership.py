@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from elaswave.base.formatting import counted
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
 from elaswave.control.primary.succession import Succession, succession_after
@@ -38,7 +39,8 @@ class MembershipState:
     # earliest time of a view that reports a loss, or any other change; changes until then share it
     loss_due: float = 0.0
     join_due: float = 0.0
-    waiting: frozenset[str] = frozenset()  # ids of newcomers that must wait, because their places are crash-looping
+    # ids of newcomers that must wait, because their places are crash-looping, or for other workers of their node
+    waiting: frozenset[str] = frozenset()
     unreachable: frozenset[str] = frozenset()  # live members to which others have lost their connections
     evicted: frozenset[str] = frozenset()  # those of them that others still cannot reach after reconnecting
     # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
@@ -422,10 +424,6 @@ def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
 
 def lowest_free(taken: Collection[int]) -> int:
     return next(number for number in itertools.count() if number not in taken)
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
 
 
 def all_resume(state: MembershipState) -> bool:

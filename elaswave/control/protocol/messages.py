@@ -1,8 +1,8 @@
 """All messages of the control plane, and the validation of received ones.
 
 worker --> node      WorkerHello, Standby, IsMain, Join, Pulse, Holders, Suspect, Await, Depart, Failed,
-                     NoSuccessor, Bye
-node   --> worker    WorkerWelcome, Activate, Spares, Succession, NewView, Coming, LeaveSoon, Turned
+                     NoSuccessor, AskPreview, Bye
+node   --> worker    WorkerWelcome, Activate, Spares, Succession, Preview, NewView, Coming, LeaveSoon, Turned
 node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
 primary --> node     NodeWelcome, Redirect, Resend, Roster, NewView, Coming, Turned, Pulse, StopJob
 primary --> seed     Claim
@@ -18,7 +18,7 @@ from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
-VERSION = 13  # both ends of a connection must have the same version
+VERSION = 14  # both ends of a connection must have the same version
 NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
@@ -339,6 +339,19 @@ class Succession(Message):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AskPreview(Message):
+    """A worker that has not sent `Join` yet asks for a `Preview`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Preview(Message):
+    """Tells a worker what it would join: the newest view, and the local ranks that its node is going to add."""
+
+    view: View | None
+    open_ranks: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Activate(Message):
     """A spare replaces the local worker that died or left."""
 
@@ -416,8 +429,6 @@ def _check(message: Message) -> None:
         case Suspect(why=text) | Await(why=text) | Turned(reason=text) | Failed(error=text):
             if len(text) > TEXT_MAX:
                 raise ProtocolError(f"{type(message).__name__}: text longer than {TEXT_MAX} characters")
-        case _:
-            pass
 
 
 def delta_between(old: View, new: View) -> NewView:

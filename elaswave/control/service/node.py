@@ -395,6 +395,11 @@ class NodeService:
     def is_told_to_stop(self) -> bool:
         return self._core is not None and self._core.is_told_to_stop
 
+    @property
+    def holder_ids(self) -> tuple[str, ...]:
+        """The ids of the workers that have the state and train, as far as this node's workers know."""
+        return () if self._core is None else self._core.workers.holder_ids
+
     def has_local_rank(self, worker_id: str) -> bool:
         """Return whether a process is a worker, and not a spare, without waiting for the service's thread."""
         return self._core is not None and self._core.workers.has_local_rank(worker_id)

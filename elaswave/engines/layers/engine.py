@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from elaswave.base import device
 from elaswave.base.allocation import release_freed_memory
 from elaswave.base.clock import Clock
+from elaswave.base.ranges import ranges_of
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
 from elaswave.core.collective_backend import gather_rows, signed, unsigned
@@ -18,6 +19,7 @@ from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
 from elaswave.engines.layers.exchange import device_messages, partners_in
 from elaswave.engines.layers.governor import Governor, location_of
+from elaswave.engines.layers.join_room import await_room
 from elaswave.engines.layers.migration import Migration, make_thread
 from elaswave.engines.layers.pacing import Pacing
 from elaswave.engines.layers.pipeline.executor import Executor, MarkPart, Operation, Passes, operations, passes_of
@@ -31,6 +33,8 @@ from elaswave.engines.layers.restore import Restored, restore
 from elaswave.engines.layers.sharded_state import LocalShards, ShardedState
 from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.launch.worker.arrival import is_spare
+from elaswave.launch.worker.node_client import NodeClient
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import Error, RecoveryFields
 from elaswave.run.events import FOR_STRAGGLER, Phase
@@ -175,9 +179,14 @@ class LayersEngine(Engine):
         return job_identity(self.member.config, self.member.data_identity, settings)
 
     def prepare(self) -> None:
-        """Set up the accelerator, if any, before this worker asks for a rank and others have to wait for it."""
+        """Set up the accelerator, if any, and wait for enough memory, before this worker asks for a rank.
+
+        A standby doesn't wait, as its agent has kept room for it.
+        """
         if self.member.device_kind != str(device.CPU):  # reading `device_kind` raises Dismissed; `device` would not
             _ = self.member.device  # the first read sets the device up
+        if isinstance(self.member.client, NodeClient) and self.member.view is None and not is_spare():
+            await_room(self, self.member.client)
 
     def begin(self) -> None:
         """Put the stage on this worker's device, tell the backend its peers, and take control of the device's clock."""
@@ -195,6 +204,11 @@ class LayersEngine(Engine):
     def model_handle(self) -> "ModelHandle":
         assert self.model is not None, "call job.pipeline(model, dataset) first"
         return self.model
+
+    @property
+    def optimizer_handle(self) -> "OptimizerHandle":
+        assert self.optimizer is not None, "call job.optimizer(...) first"
+        return self.optimizer
 
     @property
     def stage(self) -> Stage:
@@ -245,8 +259,7 @@ class LayersEngine(Engine):
 
     def agenda_for(self, tasks: tuple[Task, ...]) -> Agenda:
         """Return this worker's passes and messages for some micro-batches, in order, under the present plan."""
-        member = self.member
-        return Agenda(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+        return Agenda(self.plan, tasks, self.member.index, self.member.config.parallelism, self.pacing.costs)
 
     def compute(self, agenda: Agenda, mark_part: MarkPart, computed_passes: Passes | None = None) -> None:
         """Run this worker's forward and backward passes of an agenda, exchanging activations with other stages.
@@ -385,11 +398,9 @@ class LayersEngine(Engine):
 
     def _warn_at_risk(self, restored: Restored) -> None:
         """Report ranks whose shard and snapshots are all on one machine, although the job has several machines."""
-        view = self.member.view
-        plan = self.plan
-        assert view is not None
+        view = self.member.entered_view
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
-        members_at_risk = at_risk(plan.domains, restored.shards.pool.holders) if wanted else ()
+        members_at_risk = at_risk(self.plan.domains, restored.shards.pool.holders) if wanted else ()
         before = self._at_risk
         self._at_risk = members_at_risk
         if members_at_risk and members_at_risk != before and restored.shards.index == 0:
@@ -399,15 +410,16 @@ class LayersEngine(Engine):
 
     def _recovery_fields(self, restored: Restored) -> RecoveryFields:
         """Return this worker's fields of the recovery event; "keeps" lists the ranks whose snapshots it holds."""
-        view = self.member.view
-        plan = self.plan
-        assert view is not None
+        view = self.member.entered_view
+        index = self.member.index
         return {
             "recomputed": restored.salvage.recomputed,
             "recomputed_share": restored.salvage.recomputed_share,
-            "bytes_moved": restored.bytes_moved,
+            "bytes_moved": restored.migration.weight_bytes + restored.migration.bytes_received,
             "keeps": sorted(view.members[shard].rank for shard in restored.shards.pool.copies),
-            **_describe_share(plan, self.member.index),
+            "stage": self.plan.stage_of().get(index, -1),  # -1 for an idle member
+            "layers": list(ranges_of(self.plan.layers[index])),
+            "micro_batches": len(self.plan.micro_batches[index]),
         }
 
     # -- between two steps -------------------------------------------------------------------------------------
@@ -508,17 +520,3 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
     engine.open_step.resume(restored.salvage.computed_passes, keeps_sums=not restored.salvage.discards_sums)
     engine.open_step.scales = restored.salvage.scales
     engine.set_tasks(restored.salvage.tasks)
-
-
-def _describe_share(plan: Plan, member: int) -> RecoveryFields:
-    """Return a member's stage, layer ranges and number of micro-batches, as fields of the recovery event."""
-    layers = plan.layers[member]
-    starts = [layer for layer in layers if layer - 1 not in layers]
-    stops = [layer + 1 for layer in layers if layer + 1 not in layers]
-    # The stage of an idle member is -1.
-    stage = next((number for number, members in enumerate(plan.stages) if member in members), -1)
-    return {
-        "stage": stage,
-        "layers": list(zip(starts, stops, strict=True)),
-        "micro_batches": len(plan.micro_batches[member]),
-    }

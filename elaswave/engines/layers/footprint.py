@@ -42,7 +42,7 @@ def _state_bytes(config: Config) -> int:
     from elaswave.state.zero.schema import discover_unfused
 
     _, schema = discover_unfused(optimizer_maker(config.optimizer), [{}])
-    return sum(dtype.itemsize for dtype in schema.kinds.values())
+    return schema.element_bytes
 
 
 def _with_loss(config: Config, layers: list[LayerMemory]) -> tuple[LayerMemory, ...]:

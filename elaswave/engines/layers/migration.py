@@ -87,6 +87,7 @@ class Migration:
         sums_remap: the transfer of gradient sums from members that have computed layers which they don't hold any more.
         sums_target: the tensor in which these sums are added up.
         kept_copies: snapshots that their holders have already.
+        is_join: workers join a healthy job. The next version then gets its memory only once the old layout is freed.
 
     Attributes:
         is_pending: the shard is not complete yet, or not proved complete on all members.
@@ -103,7 +104,9 @@ class Migration:
         sums_target: torch.Tensor | None = None,
         weight_bytes: int = 0,
         kept_copies: Placements = frozenset(),
+        is_join: bool = False,
     ) -> None:
+        self.is_join = is_join
         self.weight_bytes = weight_bytes
         self.bytes_received = sum(remap.bytes_received for remap in (shard_remap, sums_remap) if remap is not None)
         self._new_shards = shards
@@ -124,7 +127,7 @@ class Migration:
         self._tasks = TaskQueue(thread)
         self._to_copy = list[Task]()
         self._prefault_queue = TaskQueue(thread)  # touches new pages; separate, as the shard needn't wait for that
-        self._to_prefault = shards.prefault_tasks()
+        self._to_prefault = [] if is_join else shards.prefault_tasks()
 
     def progress(self) -> None:
         """Start the transfer, or handle what has arrived; doesn't wait.

@@ -230,7 +230,6 @@ class LayersRechecks:
     def _compute_own_legs(self, task: Task, log: OperationLog | None) -> int:
         """Compute this worker's legs of a task, return the digest of their gradients, and clear the sums again."""
         engine = self._engine
-        member = self._member
         stage = engine.stage
         gradients = stage.gradients
         stage.meter.begin(is_whole_step=False)  # a stage that waits for a single micro-batch is not slow
@@ -242,7 +241,7 @@ class LayersRechecks:
                 for unit in key:
                     span = gradients.buckets.of_unit(unit)
                     by_unit[str(unit)] = accumulator.source[span.start : span.stop]
-            return digest_of_all(by_unit, member.mesh.read)
+            return digest_of_all(by_unit, self._member.mesh.read)
         finally:
             stage.drop_passes()
             engine.open_step.begin(stage)
@@ -294,10 +293,9 @@ class LayersRechecks:
         engine = self._engine
         shards = engine.shards
         step = member.step
-        assert engine.optimizer is not None
         own_copies = [shard for shard, copy in shards.pool.copies.items() if step in copy.versions]
         own_digests = [(shard, shards.digest(shard, step)) for shard in own_copies]
-        conditions = repr([describe_machine(member.device), engine.optimizer.rates(step)])
+        conditions = repr([describe_machine(member.device), engine.optimizer_handle.rates(step)])
         digests_of_copies, all_conditions = zip(*gather_json(member.world(), [own_digests, conditions]), strict=True)
         announced = [*shards.digests[step]]
         outvoted = outvoted_owner(announced, [*map(dict, digests_of_copies)], all_conditions)

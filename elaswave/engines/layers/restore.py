@@ -18,7 +18,7 @@ from elaswave.base.allocation import allocate
 from elaswave.base.device import CPU
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.base.tensor_blocks import Scalars
-from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
+from elaswave.config import DENORMALS_MARK, Denormals, SnapshotMode
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
 from elaswave.core.collective_backend import gather_json, signed, unsigned
 from elaswave.core.denormals import choose_denormals
@@ -46,7 +46,7 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import Manifest, check_manifest, read_manifest
 from elaswave.state.numerics.digests import combine, impression
 from elaswave.state.numerics.scales import Scales
-from elaswave.state.zero.layout import Bucket, Layout, cut, diff, route, supply
+from elaswave.state.zero.layout import Layout, cut, diff, route, supply
 from elaswave.state.zero.optimizer import FRESH, make_shard
 from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.remap import NO_TARGET, Part, Remap
@@ -117,8 +117,7 @@ def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces
 
-    assert engine.optimizer is not None
-    schema = engine.optimizer.schema
+    schema = engine.optimizer_handle.schema
     if schema.scalars.keys() - {"step"} or schema.group_scalars:
         why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
         raise ConfigError("checkpoint.resume", str(folder), why)
@@ -129,7 +128,9 @@ def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -
     export.read_universal_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)))
     step = int(export.model_states(folder)["global_steps"])
     step_scalars = {
-        f"{group}.{name}": step for group in range(len(engine.optimizer.rule.groups.spans)) for name in schema.scalars
+        f"{group}.{name}": step
+        for group in range(len(engine.optimizer_handle.rule.groups.spans))
+        for name in schema.scalars
     }
     shards.optimizer.adopt(step, {FRESH: False, **step_scalars})
     return step
@@ -175,7 +176,7 @@ def choose_origin(engine: "LayersEngine", new_number: int, is_intact: bool) -> t
         survey = gather_survey(engine, new_number, known_damaged)
         damaged = set[ShardOffer]()
         decision = choose(survey.offers)
-        if is_intact and survey.is_intact:
+        if is_intact and survey.num_intact == len(survey.offers):
             assert isinstance(decision, RestorePlan)
             origin = replace(_origin_in_members(engine, decision, survey), is_intact=True)
             return survey, origin, engine.state.weight_digests
@@ -270,8 +271,11 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
     source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
     if source is None:
-        layout = layout_of(
-            engine.member.config, engine.stage, survey.layouts[decision.layout_epoch], len(decision.holders)
+        layout = cut(
+            engine.stage.layers.table.unit_sizes(),
+            len(decision.holders),
+            engine.member.config.parallelism.zero_layout,
+            buckets=survey.layouts[decision.layout_epoch],
         )
     else:
         layout = source.layout
@@ -310,10 +314,6 @@ def _combined(stage: Stage, part_digests: Collection[ShardDigests]) -> list[int]
     return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 
 
-def layout_of(config: Config, stage: Stage, buckets: Sequence[Bucket], num_shards: int) -> Layout:
-    return cut(stage.layers.table.unit_sizes(), num_shards, config.parallelism.zero_layout, buckets=buckets)
-
-
 WEIGHTS_TAG = 0x5A03
 SUMS_TAG = 0x5A04
 
@@ -339,15 +339,12 @@ class Restored:
     commits_step: bool
     is_intact: bool
 
-    @property
-    def bytes_moved(self) -> int:
-        return self.migration.weight_bytes + self.migration.bytes_received
-
 
 def _planned_layout(engine: "LayersEngine") -> Layout:
     """Return which elements of the optimizer state each member owns under the present plan."""
-    buckets = [(bucket.units, bucket.members) for bucket in engine.plan.buckets]
-    return layout_of(engine.member.config, engine.stage, buckets, len(engine.plan.worker_ids))
+    return engine.plan.shard_layout(
+        engine.stage.layers.table.unit_sizes(), engine.member.config.parallelism.zero_layout
+    )
 
 
 def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> bool:
@@ -364,6 +361,15 @@ def _keeps_layout(engine: "LayersEngine", survey: Survey, origin: Origin) -> boo
     )
 
 
+def _is_join(survey: Survey, origin: Origin) -> bool:
+    """Return whether workers are added to a healthy job, whose members all have their shards and snapshots.
+
+    All members come to the same answer.
+    """
+    num_holders = sum(map(bool, survey.offers.values()))
+    return not survey.damaged and survey.num_intact == num_holders == origin.layout.num_shards < len(survey.offers)
+
+
 def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShards:
     """Return this worker's shards in a layout that stays: a survivor's own ones, or empty ones to be filled."""
     if origin.source is None or not origin.source.is_proved:
@@ -376,16 +382,13 @@ def _shards_in_kept_layout(engine: "LayersEngine", origin: Origin) -> LocalShard
 
 def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
     """Allocate this worker's shard and snapshots for the present plan, unfilled; `number` identifies the layout."""
-    assert engine.optimizer is not None
-    member = engine.member
-    stage = engine.stage
-    rule = engine.optimizer.rule
+    rule = engine.optimizer_handle.rule
     config = engine.member.config
     plan = engine.plan
-    index = member.index
+    index = engine.member.index
     layout = _planned_layout(engine)
     # neighbours repeat the step on the host, so the owner steps there as well
-    device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else stage.device
+    device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else engine.stage.device
 
     def make_copy(shard: int) -> ShardCopy:
         return ShardCopy(layout.ranges(shard), rule.schema.kinds, rule)
@@ -396,7 +399,10 @@ def _make_empty_shards(engine: "LayersEngine", number: int) -> LocalShards:
         layout=layout,
         optimizer=make_shard(rule, layout.ranges(index), device),
         pool=Pool(
-            member.world(), layout_epoch=number, holders=plan.holders(config.snapshot.copies), make_copy=make_copy
+            engine.member.world(),
+            layout_epoch=number,
+            holders=plan.holders(config.snapshot.copies),
+            make_copy=make_copy,
         ),
         mode=config.snapshot.mode,
         owners=plan.worker_ids,
@@ -408,19 +414,21 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
 
     When all is intact, no digests are computed here, as the next vote proves the whole state in any case.
     """
-    member = engine.member
     stage = engine.stage
     for earlier in engine.state.kept_shards():
         earlier.catch_up(engine.plan.worker_ids)
-    new_number = engine.state.next_number(member.entered_epoch)
+    new_number = engine.state.next_number(engine.member.entered_epoch)
     survey, origin, weight_digests = choose_origin(engine, new_number, is_intact)
+    is_join = _is_join(survey, origin)
+    if is_join and origin.source is not None:
+        origin.source.free_before(origin.version)
     if origin.filled is not None:
         shards = origin.filled
     elif _keeps_layout(engine, survey, origin):
         shards = _shards_in_kept_layout(engine, origin)
     else:
         shards = _make_empty_shards(engine, new_number)
-    index = member.index
+    index = engine.member.index
     had_damaged_weights = not origin.is_intact and discard_damaged_weights(engine, origin.version, weight_digests)
     scales = Scales.from_scalars(origin.scalars)
     salvaged = salvage(
@@ -445,7 +453,7 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
         version=origin.version,
         digest=origin.announced_digest,
         weight_digests=weight_digests,
-        migration=_make_migration(engine, shards, origin, set_aside, weight_bytes),
+        migration=_make_migration(engine, shards, origin, set_aside, weight_bytes, is_join=is_join),
         salvage=salvaged,
         commits_step=survey.lags_behind(origin.version),
         is_intact=origin.is_intact,
@@ -493,6 +501,8 @@ def _make_migration(
     origin: Origin,
     set_aside: Mapping[str, Sequence[int]],
     weight_bytes: int,
+    *,
+    is_join: bool,
 ) -> Migration:
     """Prepare the background transfer of the optimizer's shards from `origin` into the new layout.
 
@@ -513,6 +523,7 @@ def _make_migration(
         sums_target=sums_target,
         weight_bytes=weight_bytes,
         kept_copies=kept_copies,
+        is_join=is_join,
     )
 
 

@@ -3,6 +3,8 @@
 A worker is in one layout, which may still be filled. Until a vote or a commit has proved it complete on every member,
 the last complete layout is kept beside it, and another fault goes back to that one. If replacements take the very
 places of failed workers, the survivors stay in their layout, and only the replacements' parts of it are filled.
+
+A healthy job has two versions of each shard and copy. While workers join, it has one version in each of two layouts.
 """
 
 from bisect import bisect_right
@@ -153,7 +155,13 @@ class LocalShards:
         tasks: list[Callable[[], object]] = [self.optimizer.prefault]
         if not isinstance(self.optimizer, DeviceOptimizer):
             tasks += [copy.prefault_update for copy in self.pool.copies.values()]
-        return [*tasks, *(self.pool.prefault_tasks() if self.mode is SnapshotMode.STATE else ())]
+        with_two_versions = self.pool.copies.values() if self.mode is SnapshotMode.STATE else ()
+        return [*tasks, *(task for copy in with_two_versions for task in copy.prefault_tasks())]
+
+    def free_before(self, version: int) -> None:
+        """Free the memory that only a rollback behind this version needs, in the shard and in all snapshots."""
+        for shard in (self.optimizer, *self.pool.copies.values()):
+            shard.free_before(version)
 
     def resume_at(self, version: int, owners: Sequence[str], holders: Sequence[Sequence[int]]) -> None:
         """Continue in this layout with other members, in which this worker keeps the same shards.
@@ -322,14 +330,17 @@ class ShardedState:
         self._digest = state_digest
         self.weight_digests = weight_digests
 
+    def drop_previous(self) -> None:
+        """Free the layout before the current one. Every member must have proved the current one complete."""
+        self._previous = None
+
     def commit(self, step: int, shard_digests: Sequence[int], unit_digests: Sequence[int]) -> int:
         """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
-        shards = self.shards
-        shards.optimizer.commit()
-        shards.record_digests(step, shard_digests)
+        self.shards.optimizer.commit()
+        self.shards.record_digests(step, shard_digests)
         self.weight_digests = tuple(unit_digests)
-        self._previous = None
-        return combine(shards.digests[step])
+        self.drop_previous()
+        return combine(shard_digests)
 
     @property
     def arrived_digest(self) -> int:

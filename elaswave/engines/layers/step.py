@@ -77,14 +77,12 @@ class LayersStep:
         while rescaling.needs_rescaling(engine, vote):
             rescaling.rescale_and_compute_again(engine)
             gradient, vote = _reduce_and_vote(engine)
-        clip_norm = member.config.training.clip_norm
         sums_squares = engine.stage.sums_squares(step)
         norm, self._gradient_scale = _norm_and_scale(
-            vote, clip_norm, rescaling.common_exponent(engine), sums_squares=sums_squares
+            vote, member.config.training.clip_norm, rescaling.common_exponent(engine), sums_squares=sums_squares
         )
-        assert engine.optimizer is not None
         self._accepted = AcceptedStep(
-            vote=vote, norm=norm, rates=engine.optimizer.rates(step), epoch=member.entered_epoch
+            vote=vote, norm=norm, rates=engine.optimizer_handle.rates(step), epoch=member.entered_epoch
         )
         self._gradient = gradient
 
@@ -222,7 +220,11 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
         vote = _vote(engine, gradient)
         if vote.damaged_copies:
             engine.rechecks.review_copies()
+        ends_join = engine.migration.is_join and engine.migration.is_pending
         engine.state.check_vote(engine.member.step, vote)
+        if ends_join:
+            engine.member.world().barrier()  # a member that missed the vote would offer only the old layout
+            engine.state.drop_previous()
     return gradient, vote
 
 

@@ -127,7 +127,7 @@ class Survey:
         state_digests: by version, the digest of the whole state.
         scalars: by version, the state that is not per element.
         damaged: shards that members have found damaged and left out, in words.
-        is_intact: all members have the last step completely, with all copies, and have computed nothing of the next.
+        num_intact: members that have the last step completely, with all copies, and have computed nothing of the next.
     """
 
     offers: Mapping[str, Sequence[ShardOffer]]
@@ -137,7 +137,7 @@ class Survey:
     computed_work: tuple[ComputedWork, ...]
     damaged: tuple[str, ...]
     buffer_reports: tuple[BufferReport, ...]
-    is_intact: bool
+    num_intact: int
 
     def lags_behind(self, version: int) -> bool:
         """Return whether some member that has state, unlike a newcomer, has not committed this step."""
@@ -169,7 +169,7 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
         computed_work=tuple(map(_computed_work_in, rows)),
         damaged=tuple(text for row in rows for text in row["damaged"]),
         buffer_reports=tuple(BufferReport(*row["given"]) for row in rows),
-        is_intact=all(row["is_intact"] for row in rows),
+        num_intact=sum(row["is_intact"] for row in rows),
     )
 
 

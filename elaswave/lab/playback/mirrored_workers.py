@@ -140,10 +140,8 @@ def _client_of(setup: Setup) -> type[joining.SoloClient]:
                 host = str(rank // setup.per_node)
                 members.append(changed(first, rank=rank, worker_id=f"{rank:012x}", node_id=host, host_id=host))
             self.node_id = first.node_id
-            self._view = View(epoch=1, members=tuple(members), reason="recorded")
-            if self.on_view is not None:
-                self.on_view(self._view)
-            return self._view
+            self._on_new_view(View(epoch=1, members=tuple(members), reason="recorded"))
+            return self.newest_view
 
     return FirstOfMany
 

@@ -1,13 +1,26 @@
 """Tells of workers that join a running job: on their own node, and on the node that has shown the progress."""
 
+from collections.abc import Collection
+from dataclasses import replace
+
 from elaswave.base.formatting import counted, numbered
 from elaswave.base.topology import View, absent_from
+
+
+def without_stateless(before: View | None, view: View, holder_ids: Collection[str]) -> View:
+    """Return a view without the members that are new since `before` and lack the state; itself if there are none.
+
+    A view has a newcomer from its admission on, but it trains only from a later step, or after a replay.
+    """
+    joined_ids = {*(before or view).worker_ids(), *holder_ids}
+    members = tuple(member for member in view.members if member.worker_id in joined_ids)
+    return view if len(members) == len(view.members) else replace(view, members=members)
 
 
 def join_line(before: View | None, view: View, node_id: str) -> str | None:
     """Return the line that a node prints about joining workers when it sees a view, or None.
 
-    `before` is the view that the node saw last.
+    `before` is the view that the node saw last. Both have passed `without_stateless`.
     """
     if view.finished or not view.members:
         return None

@@ -28,7 +28,7 @@ from elaswave.base.topology import View
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import spot, write_sandbox
 from elaswave.launch.agent.failure_lines import FailureLines
-from elaswave.launch.agent.join_lines import join_line
+from elaswave.launch.agent.join_lines import join_line, without_stateless
 from elaswave.launch.agent.local_ranks import Rank
 from elaswave.launch.agent.local_workers import LocalWorkers
 from elaswave.launch.agent.output import WaitNotice
@@ -224,9 +224,10 @@ class ElasticAgent(LocalElasticAgent):
         view = service.view
         for line in self._failure_lines.poll(view, service.node_id, running, SYSTEM.wall()):
             agent_log.warning("%s", line)
-        is_new = view is not self._shown_view
-        if view is not None and is_new and (line := join_line(self._shown_view, view, service.node_id)):
-            agent_log.info("%s", line)
+        if view is not None and view is not self._shown_view:
+            view = without_stateless(self._shown_view, view, service.holder_ids)
+            if line := join_line(self._shown_view, view, service.node_id):
+                agent_log.info("%s", line)
         self._shown_view = view
 
     def _check_other_notices(self) -> None:

@@ -55,14 +55,23 @@ class NodeClientCore:
     predecessor_pid: int = 0  # the process that had it
     is_leaving: bool = False  # the node asked for a planned leave at the next step boundary
     is_interrupted: bool = False  # the reason for that is Ctrl-C
+    was_signalled: bool = False  # the process itself has asked to leave, not its node
     node_signal: int = 0  # SIGINT or SIGTERM, once the node has asked all its workers to leave
     ready_spares: int = 0  # on this node
     view: View | None = None  # the newest one
     succession: msg.Succession | None = None  # what a successor has last heard, before it joins
+    preview: msg.Preview | None = None  # the answer to its last question for one
     stop_error: ElasWaveError | None = None  # why this worker must stop; None while it may go on
     on_view: Callable[[View], None] | None = None  # called with every new view
     memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
     _coming: msg.Coming | None = None  # the newest update of the view's `coming` ranks
+
+    @property
+    def newest_view(self) -> View:
+        """The newest view that was received; only after `join`."""
+        if self.view is None:
+            raise RuntimeError("no view before join()")
+        return self.view
 
     @property
     def coming_ranks(self) -> tuple[int, ...]:
@@ -92,6 +101,8 @@ class NodeClientCore:
                 self.node_signal = SIGINT if is_interrupt else SIGTERM
             case msg.Succession():
                 self.succession = message
+            case msg.Preview():
+                self.preview = message
             case msg.Spares(ready=ready):
                 self.ready_spares = ready
             case msg.Turned(turn=turn, reason=reason):
@@ -146,7 +157,6 @@ class NodeClient(NodeClientCore):
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
         self._stack_sent_at: dict[str, float] = {}  # by the worker that this one waits for
-        self.was_signalled = False
         self.memory_inode = os.fstat(life_mutex.descriptor).st_ino
 
     @classmethod
@@ -253,6 +263,14 @@ class NodeClient(NodeClientCore):
             self._exchange_messages(deadline, "report a view with this worker in it")
         return self.view
 
+    def ask_preview(self, deadline: Deadline) -> msg.Preview:
+        """Ask the node what this worker would join, before `join`; raises as that does."""
+        self.preview = None
+        self._send(msg.AskPreview())
+        while self.preview is None:
+            self._exchange_messages(deadline, "describe the job")
+        return self.preview
+
     def wait_for_local_rank(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
         """Return this worker's local rank, and whether another process held it before.
 
@@ -280,13 +298,6 @@ class NodeClient(NodeClientCore):
         while self.local_rank is None and not until():
             with contextlib.suppress(DeadlineExceeded):
                 self._exchange_messages(Deadline(SPARE_POLL_S), "need this spare")
-
-    @property
-    def newest_view(self) -> View:
-        """The newest view that was received; only after `join`."""
-        if self.view is None:
-            raise RuntimeError("no view before join()")
-        return self.view
 
     def is_interrupted_since(self, epoch: int) -> bool:
         """Return whether the node has sent a view that lost a member of view `epoch`, or that reopens connections.

@@ -180,6 +180,12 @@ class ShardedOptimizer:
         """Touch the memory that the next step will fill; no step may be running."""
         touch_pages(self._slots[self._other].raw)
 
+    def free_before(self, version: int) -> None:
+        """Free the memory of the previous version, if this is the newest one; a new slot takes none until a step."""
+        if self.versions == (version, version - 1):
+            self._slots[self._other] = ShardSlot(self.rule.schema.kinds, self.num_elements)
+            self._views[self._other] = self._views_of(self._slots[self._other])
+
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
         """Compute the next version of weights and state in the other slot, and return it; the committed one stays.
@@ -410,6 +416,9 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def prefault(self) -> None:
         """Do nothing: pinned memory is in use from the beginning."""
+
+    def free_before(self, version: int) -> None:
+        """Do nothing: a new slot would take pinned and device memory at once."""
 
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None

@@ -100,6 +100,13 @@ class ShardCopy:
         if self.building.version == version + 1:
             self.building.version = None
 
+    def free_before(self, version: int) -> None:
+        """Free the memory of the previous version and of the update, if this is the newest one."""
+        if self._complete.version == version and not self.is_behind:
+            self.building = ShardSlot(self.building.kinds, self.num_elements)
+            self._update_rows = torch.empty(0, 0)
+            self._update = None
+
     def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
         """Return the memory to receive an update into, in place of the last one.
 
@@ -251,9 +258,6 @@ class Pool:
         self.copies: Mapping[int, ShardCopy] = {shard: make_copy(shard) for shard in kept}
         self._transfer: CopyTransfer | None = None
         self.bytes_sent = 0
-
-    def prefault_tasks(self) -> list[Callable[[], object]]:
-        return [room for copy in self.copies.values() for room in copy.prefault_tasks()]
 
     def resume_at(self, version: int, holders: Sequence[Sequence[int]]) -> None:
         """Continue from a version with other `holders`, among which this worker keeps the same copies."""

@@ -181,6 +181,10 @@ class Schema:
     scalars: Mapping[str, torch.dtype | None]
     group_scalars: tuple[str, ...]
 
+    @property
+    def element_bytes(self) -> int:
+        return sum(dtype.itemsize for dtype in self.kinds.values())
+
 
 def discover(
     make: MakeOptimizer, options: Sequence[Mapping[str, Any]] = _DEFAULT_OPTIONS, device: torch.device = CPU

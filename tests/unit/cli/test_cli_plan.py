@@ -45,6 +45,7 @@ def test_before_and_after(capsys: pytest.CaptureFixture[str]):
     assert "throughput: " in after
     assert "7 of 9 workers could reach 77.8 %" in after
     assert "to move: " in after
+    assert "of memory when the job grows from 7 to 9 workers" in after
     assert "MHz" not in out
 
 

@@ -628,3 +628,52 @@ def test_a_job_grows_up_to_the_supported_size_and_a_dead_node_makes_room():
     assert "supports at most" in sent(primary.connects("c", report=large), msg.Turned)["c"].reason
     primary.gets(Coordinator.gone, "b")
     assert sent(primary.connects("c", report=large), msg.NodeWelcome)
+
+
+def starting(*worker_ids, **fields):
+    """The report of a node of three workers, which still starts those that aren't named."""
+    return report(*worker_ids, **{"expected_workers": 3, "coming": 3 - len(worker_ids)} | fields)
+
+
+def test_the_workers_of_a_new_node_join_in_one_view():
+    primary = formed("ab")
+    primary.connects("c", report=starting("x"))
+    primary.runs(2.0)
+    primary.hears("c", starting("x", "y"))
+    primary.runs(2.0)
+    primary.hears("c", starting("x", "y", "z"))
+    assert [view.reason for view in primary.views[1:]] == ["joined rank 2; joined rank 3; joined rank 4"]
+
+
+def test_a_worker_that_never_comes_delays_the_others_of_its_node_only_for_a_while():
+    primary = formed("ab")
+    primary.connects("c", report=starting("x", "y"))
+    primary.runs(TIMEOUTS.siblings_s - TICK_S)
+    assert len(primary.views) == 1
+    primary.runs(TICK_S)
+    assert primary.views[-1].worker_ids() == ("wa", "wb", "x", "y")
+
+
+@pytest.mark.parametrize("fields", [{"coming": 0}, {"coming": 1, "retired": ("",)}], ids=["died", "given up"])
+def test_nobody_waits_for_a_worker_that_is_not_starting(fields):
+    primary = formed("ab")
+    primary.connects("c", report=starting("x", "y"))
+    primary.hears("c", starting("x", "y", **fields))
+    assert primary.views[-1].worker_ids() == ("wa", "wb", "x", "y")
+
+
+def test_a_node_that_is_not_ready_delays_neither_a_failure_nor_its_replacement():
+    primary = formed("ab")
+    primary.connects("c", report=starting("x"))
+    primary.hears("b", starting())
+    assert primary.views[-1].worker_ids() == ("wa",)
+    primary.hears("b", starting("new"))
+    assert primary.views[-1].worker_ids() == ("wa", "new")
+
+
+def test_a_job_with_too_few_workers_takes_the_first_that_is_ready():
+    primary = formed("ab", min_workers=2)
+    primary.connects("c", report=starting("x"))
+    primary.hears("b", report())
+    assert primary.views[-1].worker_ids() == ("wa", "x")
+    assert not any(view.paused for view in primary.views)

@@ -13,6 +13,7 @@ from elaswave.control.primary.actions import RecordEvent, Warn
 from elaswave.control.protocol.messages import (
     RESTS,
     Activate,
+    AskPreview,
     Await,
     Bye,
     Depart,
@@ -22,6 +23,7 @@ from elaswave.control.protocol.messages import (
     Join,
     LeaveSoon,
     NewView,
+    Preview,
     Pulse,
     Spares,
     Standby,
@@ -573,3 +575,15 @@ def test_a_detector_that_only_warns_does_so_once_for_each_hang_and_kills_no_proc
     assert not actions_of(node, Kill)
     node.workers.evict(node.now, "a", "nobody reaches it")
     assert node.done(Kill) == ["a"]
+
+
+def test_a_starting_worker_learns_the_view_and_the_local_ranks_that_are_to_join_it(node: Node) -> None:
+    node.workers.expected_workers = 5
+    node.workers.set_retired(frozenset({3}))
+    node.workers.death_sign(node.now, "a", Evidence.EXIT)
+    node.view("b")
+    node.connect("c")
+    node.workers.on_message(node.now, "c", AskPreview())
+    answer = node.workers.actions[-1]
+    assert answer == ToWorker("c", Preview(view=answer.message.view, open_ranks=(0, 2, 4)))
+    assert answer.message.view.worker_ids() == ("b",)

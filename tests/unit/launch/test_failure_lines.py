@@ -4,7 +4,7 @@ from support.events import START_T, Kill, MadeUpRun, worker_id, write_run
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.launch.agent.failure_lines import FailureLines
-from elaswave.launch.agent.join_lines import join_line
+from elaswave.launch.agent.join_lines import join_line, without_stateless
 from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.recovery_text import recovered_line
 from elaswave.run.monitor.runs import read_history
@@ -47,3 +47,14 @@ def test_a_join_is_told_on_its_own_node_and_on_that_of_the_lowest_survivor():
     assert join_line(small, grown, "b").startswith("ranks 2-3 joined from this node; the job has 4 workers now")
     assert join_line(small, grown, "c") is None
     assert join_line(grown, view(3, [0, 1]), "a") is None
+
+
+def test_a_join_is_told_once_the_newcomers_have_the_state():
+    shown, grown = view(1, [0, 1]), view(2, range(4))
+    lines = []
+    for holders in ([0, 1], [0, 1, 3], [0, 1], range(4)):
+        before, shown = shown, without_stateless(shown, grown, [*map(worker_id, holders)])
+        lines.append(join_line(before, shown, "a"))
+    assert lines == [None, "rank 3 joined; the job has 3 workers now", None, "rank 2 joined; the job has 4 workers now"]
+    assert shown is grown
+    assert without_stateless(None, grown, ()) is grown, "a job's first workers are no newcomers"

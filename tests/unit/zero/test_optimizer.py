@@ -8,6 +8,7 @@ import pytest
 import torch
 from support.rules import decaying
 from torch import nn
+from torch.multiprocessing.reductions import StorageWeakRef
 
 from elaswave.base.tensor_blocks import ShardSlot
 from elaswave.errors import ConfigError
@@ -265,3 +266,17 @@ def test_runs_are_the_stretches_of_a_shard_in_some_spans(shard):
     stretches = runs_in_shard(ranges, DECAYED)
     assert all((flags[a:b] == 1).all() and a < b for a, b in stretches)
     assert sum(b - a for a, b in stretches) == flags.sum()
+
+
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_the_previous_version_can_be_freed_and_the_bits_stay(name):
+    optimizer = sharded(name, SHARDS["odd"])
+    for step in range(1, STEPS + 1):
+        advance(optimizer, step, step)
+        previous = StorageWeakRef(optimizer.state(step - 1).raw.untyped_storage())
+        optimizer.free_before(step - 1)
+        assert optimizer.versions == (step, step - 1), "a newer version is never freed"
+        optimizer.free_before(step)
+        assert optimizer.versions == (step,)
+        assert previous.expired()
+    check_equal(name, optimizer)

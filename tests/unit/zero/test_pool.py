@@ -295,3 +295,22 @@ def test_two_versions_are_not_sent_at_once():
     members.start()
     with pytest.raises(ValueError, match="still being sent"):
         members.start()
+
+
+@pytest.mark.parametrize("repeat", [False, True])
+def test_copies_that_have_freed_their_previous_version_still_follow_their_owners(repeat):
+    members = Members(repeat=repeat)
+    members.establish()
+    copies = [(shard, copy) for pool in members.pools for shard, copy in pool.copies.items()]
+    for version in (1, 2, 3):
+        members.step(version)
+        members.finish()
+        for shard, copy in copies:
+            copy.free_before(version)
+            assert copy.versions == (version,)
+            assert torch.equal(copy.state(version).raw, members.optimizers[shard].state().raw)
+    members.update(4)
+    members.finish()
+    for _, copy in copies:
+        copy.free_before(3)
+        assert copy.is_behind, "an update that leads further stays"

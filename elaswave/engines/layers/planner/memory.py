@@ -1,7 +1,7 @@
 """Estimate the memory that each worker of a plan needs at the peak of a step on CPUs (pure)."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple
@@ -9,8 +9,7 @@ from typing import NamedTuple
 from elaswave.config import Config, Numerics, Precision, SnapshotMode
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.timetable import Op, Timetable
-from elaswave.state.zero.layout import Layout
+from elaswave.engines.layers.planner.timetable import Op
 
 FLOAT_BYTES = 4
 EXACT_SUM_BYTES = 8
@@ -55,9 +54,10 @@ def weight_bytes(config: Config) -> int:
 
 
 def memory_of(
-    config: Config, footprint: Footprint, plan: Plan, table: Timetable, layout: Layout, holders: Sequence[Sequence[int]]
-) -> list[WorkerMemory]:
-    """Count the bytes of each member; `holders` has the members that keep a snapshot of each shard."""
+    config: Config, footprint: Footprint, plan: Plan, ops: Sequence[Sequence[Op]] = ()
+) -> dict[str, WorkerMemory]:
+    """Count the bytes of each member, by worker id; activations only if `ops` has each one's passes in a step."""
+    layout = plan.shard_layout(footprint.profile.unit_elements, config.parallelism.zero_layout)
     held = Counter[int]()
     in_master = Counter[int]()  # the only member of a bucket computes with its master weights
     for bucket in plan.buckets:
@@ -66,28 +66,44 @@ def memory_of(
         if len(bucket.members) == 1 and config.training.precision is Precision.FP32:
             in_master[bucket.members[0]] += elements
     copied = Counter[int]()
-    for shard, members in enumerate(holders):
+    for shard, members in enumerate(plan.holders(config.snapshot.copies)):
         copied.update(dict.fromkeys(members, layout.size(shard)))
-    state_bytes = footprint.state_bytes
-    snapshot_versions = 1 if config.snapshot.mode is SnapshotMode.GRADIENT else 2
     sum_bytes = FLOAT_BYTES if config.training.numerics is Numerics.FAST else EXACT_SUM_BYTES
     saves_meanwhile = 0 < config.checkpoint.every_steps < config.training.steps
-    workers = []
+    recomputes = config.training.activation_checkpointing
+    workers = {}
     for member, layers in enumerate(plan.layers):
         shard_size = layout.size(member)
         buffers = sum(footprint.layers[layer].buffers for layer in layers)
-        passes = _peak_of_passes(footprint.layers, table.ops[member], config.training.activation_checkpointing)
-        workers.append(
-            WorkerMemory(
-                weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
-                sums=held[member] * sum_bytes,
-                shard=2 * shard_size * state_bytes,  # the committed version and the next
-                snapshots=copied[member] * (snapshot_versions * state_bytes + FLOAT_BYTES),  # and the last gradient
-                passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
-                checkpoint=shard_size * state_bytes if saves_meanwhile else 0,
-            )
+        passes = _peak_of_passes(footprint.layers, ops[member] if ops else (), recomputes)
+        workers[plan.worker_ids[member]] = WorkerMemory(
+            weights=(held[member] - in_master[member]) * weight_bytes(config) + buffers,
+            sums=held[member] * sum_bytes,
+            shard=2 * shard_size * footprint.state_bytes,  # the committed version and the next
+            snapshots=copied[member] * _snapshot_bytes(config, footprint),
+            passes=max(passes, shard_size * FLOAT_BYTES),  # the reduced gradient follows them
+            checkpoint=shard_size * footprint.state_bytes if saves_meanwhile else 0,
         )
     return workers
+
+
+def _snapshot_bytes(config: Config, footprint: Footprint) -> int:
+    """Return the bytes of a snapshot for each element: its versions, and the last gradient."""
+    return (1 if config.snapshot.mode is SnapshotMode.GRADIENT else 2) * footprint.state_bytes + FLOAT_BYTES
+
+
+def peak_of_join(
+    config: Config, footprint: Footprint, before: Mapping[str, WorkerMemory], after: Mapping[str, WorkerMemory]
+) -> int:
+    """Return the most that the workers in `after` need together, from their join with those in `before` on.
+
+    Until the state has arrived, they have one version of it in the old layout, and one in the new.
+    """
+    staying = [before[worker_id] for worker_id in after.keys() & before.keys()]
+    one_version = footprint.state_bytes / _snapshot_bytes(config, footprint)
+    both_layouts = sum(memory.shard / 2 + memory.snapshots * one_version for memory in (*staying, *after.values()))
+    settled = sum(memory.shard + memory.snapshots for memory in after.values())
+    return sum(map(sum, after.values())) + max(0, round(both_layouts) - settled)
 
 
 def _peak_of_passes(layers: Sequence[LayerMemory], ops: Sequence[Op], recomputes: bool) -> int:

@@ -9,9 +9,10 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
+from elaswave.config import ZeroLayout
 from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
-from elaswave.state.zero import ring
+from elaswave.state.zero import layout, ring
 
 BYTES_PER_PARAMETER = 16  # on each worker that holds its layer: two versions of the weight, and the gradient sum
 
@@ -116,6 +117,11 @@ class Plan:
 
     def stage_of(self) -> dict[int, int]:
         return {member: stage for stage, members in enumerate(self.stages) for member in members}
+
+    def shard_layout(self, unit_elements: Sequence[int], kind: ZeroLayout) -> layout.Layout:
+        """Cut the optimizer's state into a shard for each member."""
+        buckets = [(bucket.units, bucket.members) for bucket in self.buckets]
+        return layout.cut(unit_elements, len(self.worker_ids), kind, buckets=buckets)
 
     def holders(self, copies: int) -> tuple[tuple[int, ...], ...]:
         """Choose for each member's shard the members that keep its snapshots."""
