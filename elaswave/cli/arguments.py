@@ -12,6 +12,15 @@ from elaswave.errors import ConfigError
 
 RUNS_HELP = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"
 NEVER_ABBREVIATED = ("--resume-args",)  # scripts have options such as --r
+TORCHRUN_OPTIONS = {
+    **dict.fromkeys(("--nproc-per-node", "--nproc"), "--workers"),
+    **{"--master-port": "--port", "--rdzv-id": "--name", "--log-dir": "--runs", "--module": "-m"},
+    **dict.fromkeys(("--nnodes", "--node-rank", "--master-addr", "--local-addr", "--standalone", "--max-restarts"), ""),
+    **dict.fromkeys(("--rdzv-backend", "--rdzv-endpoint", "--rdzv-conf", "--monitor-interval", "--role"), ""),
+    **dict.fromkeys(("--tee", "--redirects", "--local-ranks-filter", "--no-python", "--run-path"), ""),
+    **dict.fromkeys(("--numa-binding", "--virtual-local-rank", "--signals-to-handle", "--shutdown-timeout"), ""),
+}
+"""torchrun's usual options, each with its counterpart in the commands that start workers, if it has one."""
 WIDTH = 80  # most characters in a line of a help text
 
 
@@ -53,6 +62,7 @@ class Parser(argparse.ArgumentParser):
             else:
                 options.append(word)
         arguments, rest = self.parse_known_args(options)
+        self._refuse_torchrun_options(rest)
         if unknown := self._unknown(rest):
             word, instead = unknown[0]
             remedy = f"did you mean {instead}?" if instead else "there is no such option; settings are --section.key"
@@ -79,6 +89,8 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Exit with status 2 and a single line, which suggests the right spelling of unknown options."""
+        # Among the words of a command with a script, only those that the message names are not the script's own.
+        self._refuse_torchrun_options(self._words if self._accepts_settings else message.split())
         corrections = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
         text = (
             f"{message}; did you mean {', '.join(corrections)}?"
@@ -86,6 +98,16 @@ class Parser(argparse.ArgumentParser):
             else f"{message}; see: {self.prog} --help"
         )
         self.exit(2, f"elaswave: error: {text.removeprefix('argument ')}\n")
+
+    def _refuse_torchrun_options(self, words: Sequence[str]) -> None:
+        """Exit with status 2 if a command that has `--workers` got an option of torchrun, and say what to do."""
+        options = self._option_string_actions
+        for name, _ in self._unknown(words):
+            counterpart = TORCHRUN_OPTIONS.get(name.replace("_", "-"))
+            if counterpart is not None and "--workers" in options:
+                with_torchrun = "leave it out, or start the job with torchrun --rdzv-backend=elaswave"
+                remedy = f"use {counterpart}" if counterpart in options else with_torchrun
+                self.exit(2, f"elaswave: error: {name} is an option of torchrun; {remedy}\n")
 
     def _unknown(self, words: Sequence[str]) -> list[tuple[str, str]]:
         """Return the unknown options among the words, each with the most similar known one or an empty text."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
-from elaswave.base.spelling import did_you_mean
+from elaswave.base.spelling import closest_name, did_you_mean
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, read_toml
 from elaswave.config.section import Section
 from elaswave.errors import ConfigError
@@ -32,6 +32,8 @@ __all__ = [
 ]
 
 FAULTS = "ELASWAVE_FAULTS"  # path of the scenario whose faults workers inject into themselves
+OTHER_WORDS = {"type": "what", "kind": "what", "action": "what", "worker": "ranks", "duration": "for_s"}
+"""Keys that users guess, and those that they mean."""
 
 _names: Any = {name.upper(): name for name in KINDS}
 What: Any = StrEnum("What", _names)  # names of the kinds, such as `What.KILL`
@@ -87,6 +89,9 @@ def from_values(values: Mapping[str, Any], source: str) -> Scenario:
         problem = error.errors()[0]
         key = ".".join(str(part) for part in problem["loc"])
         remedy = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
+        if len(problem["loc"]) == 1:  # outside of any fault
+            table = "[trace]" if closest_name(key, ["trace"]) else "[[fault]]"
+            remedy = f"did you mean {table}? Write that line above the table's keys"
         raise ConfigError(f"{source}: {key}", problem["input"], remedy) from error
     check_keys(source, scenario.fault)
     return scenario
@@ -98,7 +103,7 @@ def _unknown(key: str) -> str:
     if owners:
         return "goes with what = " + " or ".join(f"'{name}'" for name in owners)
     known = {*Fault.model_fields, *(key for kind in KINDS.values() for key in kind.own_keys())}
-    return f"unknown key; {did_you_mean(key, known)}known here: {', '.join(sorted(known))}"
+    return f"unknown key; {did_you_mean(OTHER_WORDS.get(key, key), known)}known here: {', '.join(sorted(known))}"
 
 
 def scenario_toml(faults: Iterable[Fault]) -> str:

@@ -99,7 +99,7 @@ def _limit_reached(end: WorkerEnd, history: RestartHistory, max_restarts: int) -
     if end.exit_code > 0 and history.failures >= FAILURES_MAX:
         return f"it failed {history.failures} times in a row before it could join; see its message"
     if history.restarts > max_restarts:
-        return f"it has used up its restarts (--max-restarts={max_restarts})"
+        return f"it has used up its restarts (--max-restarts={max_restarts})" if max_restarts else "--max-restarts is 0"
     return ""
 
 

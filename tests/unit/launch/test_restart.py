@@ -122,6 +122,12 @@ def test_the_last_restart_of_the_budget_is_granted():
     ]
 
 
+def test_a_job_that_had_no_restarts_has_used_none_up():
+    killed = WorkerEnd(exit_code=-9, has_joined=True)
+    assert decide(killed, RestartHistory(), 0).why == "--max-restarts is 0"
+    assert decide(killed, RestartHistory(restarts=2), 2).why == "it has used up its restarts (--max-restarts=2)"
+
+
 def test_a_shell_shows_a_signal_above_128():
     assert [shell_status(code) for code in (0, 3, -9)] == [0, 3, 137]
     assert describe_exit(0) == "exit code 0"
