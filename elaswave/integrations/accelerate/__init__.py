@@ -80,7 +80,10 @@ PLUGINS = ("fsdp_plugin", "deepspeed_plugin", "deepspeed_plugins", "parallelism_
 
 
 class Accelerator(accelerate.Accelerator):
-    """An `accelerate.Accelerator` that continues when workers fail: the survivors' loops get their batches.
+    """An `accelerate.Accelerator` that continues when workers fail.
+
+    The survivors wait for a replacement, and finish the step with it. If none comes, they
+    [take over its batches](shrinking.md) where the script's loop allows that.
 
     Create it on every worker.
 

@@ -1,6 +1,7 @@
 """Import this module on every worker, and pass `strategy="elaswave"` to Lightning's `Trainer` or `Fabric`.
 
-After a failure, the survivors get the failed worker's batches.
+After a failure, the survivors of a `Trainer` get the failed worker's batches. Those of `Fabric` wait for a replacement,
+and [take over its batches](shrinking.md) only if none comes.
 
 Example:
     import lightning
