@@ -60,7 +60,8 @@ def join(
 
     Raises:
         AuthenticationError: this process does not know the job's secret.
-        ConfigError: the config does not fit, such as a checkpoint of another training.
+        ConfigError: the config does not fit, such as a checkpoint of another training; or a launcher has started
+            several processes without ElasWave's backend, so that each would train alone.
         DeadlineExceeded: the node's agent did not answer in time.
 
     Example:

@@ -41,8 +41,10 @@ def _train(argv: Sequence[str]) -> None:
     """Load and complete the config of the command line, warn of doubtful settings, and train."""
     from elaswave.config import load_command
     from elaswave.engines.layers.models.completion import complete, unused_tokenizer_warning
+    from elaswave.launch.worker.foreign_launcher import BACKEND_OPTION, TORCHRUN_ID, refuse_separate_copies
     from elaswave.run.run_folder import current_run_folder
 
+    refuse_separate_copies()
     config = complete(load_command(argv, "elaswave.train"), current_run_folder())
     from elaswave.core import session  # import torch only after the config was checked
     from elaswave.faults.injector import open_probe
@@ -51,7 +53,8 @@ def _train(argv: Sequence[str]) -> None:
     if os.environ.get("RANK", "0") == "0" and (warning := unused_tokenizer_warning(config)):
         log.warning(warning)
     if current_run_folder() is None and config.checkpoint.save_last and not config.checkpoint.every_steps:
-        log.warning("the model will not be saved, as there is no run folder; start with `elaswave launch` or torchrun")
+        remedy = f"add {BACKEND_OPTION} to the launcher" if TORCHRUN_ID in os.environ else "use `elaswave launch`"
+        log.warning(f"the model will not be saved, as there is no run folder; {remedy}")
     recorder = session.open_recorder(config)
     train(config, recorder=recorder, probe=open_probe(recorder))
 

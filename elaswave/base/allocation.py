@@ -4,6 +4,7 @@ import ctypes
 import mmap
 import os
 import resource
+from contextlib import suppress
 from functools import cache
 
 import torch
@@ -39,10 +40,8 @@ def allocate(
         return torch.zeros(num_elements, dtype=dtype)
     memory = mapping(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE"):
-        try:
+        with suppress(OSError):  # the kernel lacks transparent huge pages; small ones work as well
             memory.madvise(mmap.MADV_HUGEPAGE, 0, -(-used_bytes // mmap.PAGESIZE) * mmap.PAGESIZE)
-        except OSError:
-            pass  # the kernel lacks transparent huge pages; small ones work as well
     return torch.frombuffer(memory, dtype=dtype, count=num_elements)
 
 

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypedDict
 import torch
 
 from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.gpus import VISIBLE
 from elaswave.errors import ConfigError, NotElastic
 
 CPU = torch.device("cpu")
@@ -16,7 +17,6 @@ CPU = torch.device("cpu")
 
 AUTO = "auto"
 DRIVER = Path("/dev/nvidia0")  # exists where NVIDIA's driver has found a GPU
-VISIBLE = "CUDA_VISIBLE_DEVICES"
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 REPRODUCIBLE_WORKSPACES = (":4096:8", ":16:8")  # with other workspaces, products differ in their bits
 FREED_TIMEOUT_S = 10.0  # timeout for the driver to free the memory of a dead process

@@ -6,6 +6,7 @@ closed.
 
 import contextlib
 import errno
+import mmap
 import os
 import shutil
 import time
@@ -104,3 +105,10 @@ def flush_to_disk(path: Path) -> None:
         is_supported(lambda: os.fsync(descriptor))
     finally:
         os.close(descriptor)
+
+
+def contains(path: Path, text: str) -> bool:
+    """Return whether a file can be read, and contains a text. It searches from the end, where a log's news are."""
+    with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # an empty file can't be mapped
+        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ).rfind(text.encode()) >= 0
+    return False

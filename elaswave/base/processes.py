@@ -4,10 +4,12 @@ import contextlib
 import os
 import select
 import signal
+import warnings
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 
+from elaswave.base.limits import kernel_text
 from elaswave.base.topology import MACHINE_DIGITS
 
 _STOPPED_STATES = frozenset("tT")
@@ -46,19 +48,13 @@ def cpu_seconds(pid: int) -> float:
 
 def io_bytes(pid: int) -> int:
     """Return how many bytes a process has read and written."""
-    try:
-        lines = Path(f"/proc/{pid}/io").read_text().splitlines()
-    except OSError:
-        return 0
+    lines = (kernel_text(Path(f"/proc/{pid}/io")) or "").splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(("rchar:", "wchar:")))
 
 
 def children(pid: int) -> list[int]:
     """Return the pids of the processes that a process's main thread has started."""
-    try:
-        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    except OSError:
-        return []
+    return [int(word) for word in (kernel_text(Path(f"/proc/{pid}/task/{pid}/children")) or "").split()]
 
 
 def family(pid: int) -> list[int]:
@@ -105,6 +101,22 @@ def parent_pid(pid: int) -> int:
     return 0 if fields is None else int(fields[1])  # field 4 in proc_pid_stat(5)
 
 
+def command_of(pid: int) -> list[str]:
+    """Return the words of a process's command line; one empty word if it has ended, or is hidden."""
+    try:
+        return Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace").removesuffix("\0").split("\0")
+    except OSError:
+        return [""]
+
+
+def ancestors() -> Iterator[int]:
+    """Yield the pids of this process's parent, of its parent, and so on."""
+    pid = os.getppid()
+    while pid:
+        yield pid
+        pid = parent_pid(pid)
+
+
 def started_ticks(pid: int) -> int:
     """Return the start time of a process in clock ticks since boot, or 0 when there is no such process.
 
@@ -144,6 +156,12 @@ def is_readable(descriptor: int, within_s: float) -> bool:
     return bool(poll.poll(min(1000 * within_s, 2**31 - 1)))
 
 
+def fork_with_threads() -> int:
+    """Fork without Python's warning about other threads, for a caller that knows them to be harmless."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        return os.fork()
+
+
 def kill_session(pid: int, number: int = signal.SIGKILL) -> None:
     """Signal a process and all that it started, if it leads its own session."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -176,21 +194,19 @@ def port_holder(port: int) -> str:
         return ""
     for folder in Path("/proc").iterdir():
         if folder.name.isdigit() and _has_open(folder, sockets):
-            with contextlib.suppress(OSError):
-                program, *words = (folder / "cmdline").read_bytes().decode(errors="replace").split("\0")
-                first = next((word for word in words if word and not word.startswith("-")), "")
-                return f"process {folder.name} ({f'{os.path.basename(program)} {first}'.strip()})"
+            program, *words = command_of(int(folder.name))
+            first = next((word for word in words if word and not word.startswith("-")), "")
+            return f"process {folder.name} ({f'{os.path.basename(program)} {first}'.strip()})"
     return ""
 
 
 def _listening_inodes(port: int) -> Iterator[str]:
     """Yield the inodes of the TCP sockets that listen on a port, from the kernel's tables in /proc."""
     for table in _TCP_TABLES:
-        with contextlib.suppress(OSError):
-            for line in table.read_text().splitlines()[1:]:
-                fields = line.split()  # 1: local address and port, 3: state, 9: inode
-                if fields[3] == _STATE_LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
-                    yield fields[9]
+        for line in (kernel_text(table) or "").splitlines()[1:]:
+            fields = line.split()  # 1: local address and port, 3: state, 9: inode
+            if fields[3] == _STATE_LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
+                yield fields[9]
 
 
 def _has_open(folder: Path, sockets: set[str]) -> bool:

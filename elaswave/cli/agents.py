@@ -25,6 +25,7 @@ from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, mailbox
 from elaswave.launch.command import Command, elaswave_command, short_path
+from elaswave.launch.launch_settings import TORCHRUN_MODULE
 from elaswave.launch.restarts.policy import shell_status
 from elaswave.launch.stop_deadline import StopDeadline
 from elaswave.launch.unedited import marks
@@ -60,7 +61,6 @@ _PER_PROCESS_VARIABLES = (
 """Variables that belong to a single process; a job that is started inside another one must not inherit them."""
 
 
-TORCHRUN_MODULE = "torch.distributed.run"
 STDOUT = 1
 STDERR = 2
 TICK_S = 0.1

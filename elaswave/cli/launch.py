@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import json
 import os
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,24 +16,25 @@ from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, workers_per_agent
 from elaswave.cli.arguments import Parser, int_at_least
 from elaswave.cli.rehearsal import rehearse
+from elaswave.cli.run import job_variables
 from elaswave.cli.trace import check_replay, run_on_trace
 from elaswave.config import Config, check_file, load
 from elaswave.config.given import SETTINGS_VARIABLE, given_to_launcher, settings_among
 from elaswave.engines.layers.models.completion import complete
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
-from elaswave.faults.scenario import FAULTS, replay_in
+from elaswave.faults.scenario import replay_in
 from elaswave.launch import launch_settings
 from elaswave.launch.command import Command, program_words, short_path
+from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.run import run_folder
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.manifests import check_manifest, read_manifest
 
-WORKER_MODULE = "elaswave.train"
 REMEDY_BY_SUFFIX = {
-    ".py": "is a script; start it with: elaswave run {}",
-    ".json": "configs are TOML; pass a DeepSpeed config in addition: --deepspeed {}",
+    ".py": "is a script; start it with: elaswave run {options} {file}",
+    ".json": "configs are TOML; pass a DeepSpeed config in addition: --deepspeed {file}",
     ".yaml": "configs are TOML, such as configs/train/gpt_tiny.toml",
     ".yml": "configs are TOML, such as configs/train/gpt_tiny.toml",
 }
@@ -70,7 +72,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     started_by = Command.of(program, (), os.environ)
     settings = {given.key: given.value for given in settings_among(overrides)}
     started_by = replace(started_by, settings=settings, faults=arguments.faults or "", is_elaswave=True)
-    _check_files(arguments)
+    _check_files(arguments, [*parser.given_options(arguments, besides=["agents", "hosts", "deepspeed"]), *overrides])
     replay = None if arguments.faults is None else replay_in(path_or_bundled(arguments.faults))
     agents = max(arguments.agents or (1 if replay is None else arguments.workers), arguments.hosts)
     preflight.check_size(arguments.workers, arguments.spares, arguments.agents, arguments.hosts)
@@ -106,7 +108,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
             port=port,
             log_dir=str(folder / "logs"),
             started_by=started_by,
-            command=("-m", WORKER_MODULE, "--config", started, *overrides),
+            command=("-m", TRAINER_MODULE, "--config", started, *overrides),
             environment=_environment(config, folder, faults, is_single_host=hosts is None),
             hosts=hosts,
         )
@@ -119,11 +121,14 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         return Outcome(status=run_to_end(config, job, folder, faults, brief=brief), folder=folder)
 
 
-def _check_files(arguments: argparse.Namespace) -> None:
-    """Raise ConfigError unless the config, the scenario and DeepSpeed's config are readable files of the right kind."""
+def _check_files(arguments: argparse.Namespace, options: Sequence[str]) -> None:
+    """Raise ConfigError unless the config, the scenario and DeepSpeed's config are readable files of the right kind.
+
+    `options` are the given ones that `elaswave run` has, too.
+    """
     config = arguments.config
     if not os.path.isdir(config) and (remedy := REMEDY_BY_SUFFIX.get(Path(config).suffix.lower())):
-        raise ConfigError("config", config, remedy.format(config))
+        raise ConfigError("config", config, remedy.format(file=shlex.quote(config), options=shlex.join(options)))
     check_file("config", config, suffix=".toml", may_be_pipe=False)
     if arguments.faults is not None:
         check_file("--faults", arguments.faults, suffix=".toml", may_be_pipe=False)
@@ -186,17 +191,11 @@ def space_needed(config: Config) -> int:
 
 def _environment(config: Config, folder: Path, faults: str | None, *, is_single_host: bool) -> dict[str, str]:
     """Return the environment variables of the agents. `is_single_host` means that no hosts are emulated."""
-    variables = {
-        run_folder.RUN_FOLDER_VARIABLE: str(folder),
+    return job_variables(folder, config.elasticity.spares, faults, is_single_host=is_single_host) | {
         launch_settings.ELASTICITY_VARIABLE: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
-        launch_settings.SPARES_VARIABLE: str(config.elasticity.spares),
-        **({launch_settings.GRACE_VARIABLE: "0.05"} if is_single_host else {}),  # no other primary to wait for
         launch_settings.FOLLOWED_VARIABLE: "1",
         "OMP_NUM_THREADS": str(config.training.threads),
     }
-    if faults is not None:
-        variables[FAULTS] = faults
-    return variables
 
 
 def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:

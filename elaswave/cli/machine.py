@@ -80,8 +80,8 @@ class Machine:
     )  # the inner loops
     handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(entry.name for entry in entry_points(group=HANDLERS))))
     """Names of the rendezvous back ends that torchrun finds."""
-    has_pidfd: bool = _fact(lambda: _can_open(lambda: linux.pidfd_open(os.getpid())))
-    has_memfd: bool = _fact(lambda: _can_open(lambda: linux.memfd_create("elaswave-doctor")))
+    has_pidfd: bool = _fact(lambda: not _error_of(lambda: os.close(linux.pidfd_open(os.getpid()))))
+    has_memfd: bool = _fact(lambda: not _error_of(lambda: os.close(linux.memfd_create("elaswave-doctor"))))
     can_read_peer_memory: bool = _fact(lambda: _can_read_peer_memory())  # workers can read each other's memory
     loopback_problem: str = _fact(lambda: _error_of(_connect_to_loopback))  # why connecting to 127.0.0.1 failed
     host_name_problem: str = _fact(lambda: _error_of(lambda: socket.getaddrinfo(socket.gethostname(), None)))
@@ -178,14 +178,6 @@ def _free_bytes(folder: Path) -> int | None:
         if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
             return shutil.disk_usage(existing).free
     return None
-
-
-def _can_open(opens: Callable[[], int]) -> bool:
-    try:
-        os.close(opens())
-    except OSError:
-        return False
-    return True
 
 
 def _error_of(action: Callable[[], object]) -> str:

@@ -12,6 +12,7 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
+from elaswave.config.loading import data_sources
 from elaswave.engines.layers.data import text_files, tokens
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.planner.scheduler import check_stages
@@ -67,12 +68,6 @@ def check_config(config: Config) -> None:
     check_device(config)
     check_model(config)
     sinks.check_packages(config)
-
-
-def data_sources(config: Config) -> list[tuple[str, str, str]]:
-    """Return the setting's key, the source and the path for the config's data, and for each later task."""
-    switches = ((f"data.switches.{number}.path", task) for number, task in enumerate(config.data.switches))
-    return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
 
 
 def _check_source(config: Config, key: str, source: str, name: str) -> None:

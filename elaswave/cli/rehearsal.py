@@ -12,8 +12,8 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 
 from elaswave.base.plugins import import_named
-from elaswave.cli.preflight import data_sources
 from elaswave.config import Config
+from elaswave.config.loading import data_sources
 from elaswave.engines.layers.data import tokens
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap

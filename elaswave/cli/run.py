@@ -144,11 +144,19 @@ def script_command(arguments: argparse.Namespace) -> tuple[str, ...]:
         return ("-m", arguments.script, *arguments.script_arguments)
     script = Path(arguments.script)
     if script.suffix.lower() == ".toml" and not script.is_dir():
-        raise ConfigError(
-            "SCRIPT", arguments.script, f"is a config; start it with: elaswave launch {script} --workers 4"
-        )
+        raise ConfigError("SCRIPT", arguments.script, f"is a config; start it with: {_as_launch(arguments)}")
     check_file("SCRIPT", script, may_be_pipe=False)
     return (arguments.script, *arguments.script_arguments)
+
+
+def _as_launch(arguments: argparse.Namespace) -> str:
+    """Return the command `elaswave launch` for a config that was given as a script, with the user's options."""
+    given = vars(arguments) | {"run.name": vars(arguments).get("run.name") or vars(arguments).get("name")}
+    names = [name for name in given if name in ("workers", "spares", "faults") or "." in name]
+    words = [word for name in names if given[name] is not None for word in (f"--{name}", str(given[name]))]
+    words += arguments.script_arguments
+    workers = [] if any(word.startswith("--workers") for word in words) else ["--workers", str(DEFAULT_WORKERS)]
+    return shlex.join(["elaswave", "launch", arguments.script, *workers, *words])
 
 
 def _is_module(name: str) -> bool:
@@ -216,11 +224,13 @@ def _take_options_from_settings(arguments: argparse.Namespace, settings: Mapping
         setattr(arguments, option, value)
 
 
-def job_variables(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
+def job_variables(
+    folder: Path, spares: int | None, faults: str | None, *, is_single_host: bool = True
+) -> dict[str, str]:
     """Return the environment variables that tell the agents the run folder, the spares and the file of faults."""
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
-        launch_settings.GRACE_VARIABLE: "0.05",  # a new job has no existing primary
+        **({launch_settings.GRACE_VARIABLE: "0.05"} if is_single_host else {}),  # no other primary to wait for
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # torchrun's default, set here to avoid its warning
     }
     if spares is not None:

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.formatting import counted
-from elaswave.cli.agents import STOP_MARGIN_S, TORCHRUN_MODULE, Agents, JobSpec, RunObserver, agent_environment, say
+from elaswave.cli.agents import STOP_MARGIN_S, Agents, JobSpec, RunObserver, agent_environment, say
 from elaswave.config import Config
 from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
 from elaswave.faults.trace import Period, TraceReplay, best_fixed_size, read_trace
 from elaswave.launch.command import short_path
+from elaswave.launch.launch_settings import TORCHRUN_MODULE
 from elaswave.launch.stop_deadline import StopDeadline
 from elaswave.run import run_folder
 from elaswave.run.event_reading import RawEvent

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import log
@@ -42,7 +43,10 @@ def trial_of_command(trial: Trial, workers: int | None) -> Iterator[tuple[Trial,
             if problem := why_unusable(start):
                 raise ConfigError("SCRIPT", name, problem)
             inner = replace(trial, words=start.words, workers=workers or start.workers or trial.workers)
-            with contextlib.chdir(start.folder), _variables(_as_changed(given, start.environment, str(folder))):
+            with (
+                contextlib.chdir(start.folder),
+                patch.dict(os.environ, _as_changed(given, start.environment, str(folder)), clear=True),
+            ):
                 yield replace(inner, earlier_sandboxes=[sandbox]), _row_of(name, start)
             return
     yield trial, Row("command", "", "", f"{name} has not called torchrun, so each worker runs it")
@@ -153,16 +157,3 @@ def _as_changed(given: Mapping[str, str], found: Mapping[str, str], site: str) -
             entry for entry in found["PYTHONPATH"].split(os.pathsep) if entry != site
         )
     return {name: value for name, value in os.environ.items() if name in found} | changed
-
-
-@contextlib.contextmanager
-def _variables(environment: Mapping[str, str]) -> Iterator[None]:
-    """Replace all of `os.environ` by `environment` within the block."""
-    before = dict(os.environ)
-    os.environ.clear()
-    os.environ.update(environment)
-    try:
-        yield
-    finally:
-        os.environ.clear()
-        os.environ.update(before)

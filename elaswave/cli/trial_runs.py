@@ -15,7 +15,7 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
-from elaswave.cli.agents import TORCHRUN_MODULE, JobSpec, agent_environment, torchrun_words
+from elaswave.cli.agents import JobSpec, agent_environment, torchrun_words
 from elaswave.cli.run import job_variables
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.config.given import SETTINGS_VARIABLE
@@ -26,7 +26,13 @@ from elaswave.launch.agent import started_script
 from elaswave.launch.agent.fork_server import ForkServer, can_fork
 from elaswave.launch.agent.worker_process import USES_FORK_SERVER, without_own_settings
 from elaswave.launch.command import Command, program_words
-from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX, ELASTICITY_VARIABLE, UNPATCHED, free_port
+from elaswave.launch.launch_settings import (
+    CHECKPOINT_VARIABLE_PREFIX,
+    ELASTICITY_VARIABLE,
+    TORCHRUN_MODULE,
+    UNPATCHED,
+    free_port,
+)
 from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.trial import PLAN_VARIABLE, Measurement, read_measurements
 from elaswave.launch.worker.trial_course import STEPS, STOPS, Kill, Milestone, TrialPlan, read_milestones

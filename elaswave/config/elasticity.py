@@ -105,7 +105,7 @@ class Elasticity(Section):
     """The built-in transport: `auto`, `shm` (shared memory) or `tcp`."""
     collectives: Annotated[Collectives, Field(repr=False)] = Collectives.AUTO  # see `Data.encoding`
     """Collective backend: `links` (the built-in transport), `nccl` or `gloo`; `auto`: `nccl` if each worker has its own
-    GPU, or else `links`. Results are bitwise identical."""
+    GPU, or else `links`. Results are bitwise identical. See [when to choose gloo](devices.md#when-to-choose-gloo)."""
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
     """How new workers and resumed runs get the script's variables. `share` [replays](new_workers.md) the steps that
     changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only reports
@@ -113,7 +113,8 @@ class Elasticity(Section):
     """
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of batches that a second worker recomputes, to detect [silent data corruption](wrong_results.md). Unless
-    you set it, it applies only on CPUs, with several workers and exact numerics."""
+    you set it, it applies only on CPUs, with several workers and exact numerics, and not to a framework's unedited
+    script that has a worker for each rank. There and on GPUs, only a new worker's first step is checked."""
     bind: str = "127.0.0.1"
     """Address on which this node listens. Unless you set it, a job with several hosts
     [chooses one](clusters.md#which-network-the-workers-use)."""

@@ -103,22 +103,33 @@ def load_command(argv: Sequence[str], program: str) -> Config:
 
     Without a file, this prints the usage and exits with 2.
     """
-    parser = argparse.ArgumentParser(prog=program, allow_abbrev=False)
-    parser.add_argument("--config", required=True, metavar="FILE", help="TOML file")
-    arguments, overrides = parser.parse_known_args(argv)
-    config = load(arguments.config, overrides)
+    config = load(*split_command(argv, program))
     check_paths(config)
     return config
 
 
+def split_command(argv: Sequence[str], program: str) -> tuple[str, list[str]]:
+    """Return the file and the overrides of `--config FILE [--section.key value ...]`; see `load_command`."""
+    parser = argparse.ArgumentParser(prog=program, allow_abbrev=False)
+    parser.add_argument("--config", required=True, metavar="FILE", help="TOML file")
+    arguments, overrides = parser.parse_known_args(argv)
+    return arguments.config, overrides
+
+
 def check_paths(config: Config) -> None:
     """Raise ConfigError for a path that the data source would ignore; scripts may have a use of their own for it."""
-    data = config.data
-    sources = [("data", data), *((f"data.switches.{number}", switch) for number, switch in enumerate(data.switches))]
-    for key, task in sources:
-        if task.path and task.source in SOURCES and task.source not in FILE_SOURCES:
-            remedy = f"{key}.source = {task.source!r} reads no files; for texts, add {key}.source = 'text'"
-            raise ConfigError(f"{key}.path", task.path, remedy)
+    for key, source, path in data_sources(config):
+        if path and source in SOURCES and source not in FILE_SOURCES:
+            source_key = f"{key.removesuffix('.path')}.source"
+            raise ConfigError(
+                key, path, f"{source_key} = {source!r} reads no files; for texts, add {source_key} = 'text'"
+            )
+
+
+def data_sources(config: Config) -> list[tuple[str, str, str]]:
+    """Return the setting's key, the source and the path for the config's data, and for each later task."""
+    switches = ((f"data.switches.{number}.path", task) for number, task in enumerate(config.data.switches))
+    return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
 
 
 def read_toml(path: Path, option: str) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from elaswave.core import interim
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
-from elaswave.launch.worker import arrival, exit_report
+from elaswave.launch.worker import arrival, exit_report, foreign_launcher
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras
@@ -34,7 +34,11 @@ _resumed: set[tuple[str, str]] = set()
 
 
 def connect_to_launcher() -> None:
-    """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
+    """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run.
+
+    Raises ConfigError if a launcher has started several processes without ElasWave's backend.
+    """
+    foreign_launcher.refuse_separate_copies()
     bootstrap.die_with_parent()
     exit_report.install()
     arrival.sandbox_if_successor()

@@ -88,12 +88,9 @@ def is_worker_itself() -> bool:
 
 
 def _descends_from(ancestor: int) -> bool:
-    from elaswave.base.processes import parent_pid  # late, so that no import delays `die_with_parent`
+    from elaswave.base.processes import ancestors  # late, so that no import delays `die_with_parent`
 
-    pid = os.getppid()
-    while pid > 1 and pid != ancestor:
-        pid = parent_pid(pid)
-    return pid == ancestor
+    return ancestor in ancestors()
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from elaswave.base.limits import kernel_text
 from elaswave.base.topology import is_loopback
 from elaswave.config import Config, Elasticity, from_mapping, load_command
 from elaswave.config.given import given_to_launcher, launcher_overrides
@@ -31,6 +32,7 @@ CHECKPOINT_VARIABLE_PREFIX = (
 GRACE_VARIABLE = (
     "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
 )
+TORCHRUN_MODULE = "torch.distributed.run"
 TRAINER_MODULE = "elaswave.train"  # the module that trains what a config says
 OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
 """The environment variable that is set for a script that doesn't import elaswave, and must keep its processes: an
@@ -121,10 +123,8 @@ def free_port() -> int:
 
 def _first_ephemeral() -> int:
     """Return the first port of the kernel's ephemeral range, raised if too few ports would lie below it."""
-    try:
-        first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
-    except (OSError, ValueError, IndexError):
-        return DEFAULT_FIRST_EPHEMERAL
+    words = (kernel_text(EPHEMERAL_RANGE_FILE) or "").split()
+    first = int(words[0]) if words else DEFAULT_FIRST_EPHEMERAL
     return max(first, PORT_CANDIDATES + 1025)  # keeps all candidates above the privileged ports
 
 

@@ -10,7 +10,6 @@ When all agents have exited or their nodes have failed, the first of these that 
 
 import contextlib
 import fcntl
-import mmap
 import os
 import shutil
 import signal
@@ -25,7 +24,7 @@ from pathlib import Path
 from typing import IO
 
 from elaswave.base.clock import Deadline
-from elaswave.base.files import write_file
+from elaswave.base.files import contains, write_file
 from elaswave.base.log import log
 from elaswave.launch.restarts.policy import shell_status
 from elaswave.launch.unedited import marks
@@ -224,9 +223,9 @@ class Allocation:
         """
         runs = list(parent_of_runs(os.environ).glob(f"*-slurm-{self._training_id}"))
         event_files = (file for run in runs for file in run.glob(f"{EVENTS_FOLDER}/*.jsonl"))
-        if any(_contains(file, '"kind":"checkpoint"') for file in event_files):
+        if any(contains(file, '"kind":"checkpoint"') for file in event_files):
             return True
-        is_unedited = any(_contains(file, marks.GROUP) for run in runs for file in run.glob(f"{marks.FOLDER}/*"))
+        is_unedited = any(contains(file, marks.GROUP) for run in runs for file in run.glob(f"{marks.FOLDER}/*"))
         return is_unedited and int(os.environ.get("SLURM_RESTART_COUNT", 0)) < int(os.environ.get("MAX_REQUEUES", 20))
 
 
@@ -234,12 +233,6 @@ def _remove(folder: Path) -> None:
     """Remove a folder, after renaming it, as other nodes may still write to it."""
     with contextlib.suppress(OSError):
         shutil.rmtree(folder.rename(folder.with_name(f".gone{folder.name}")), ignore_errors=True)
-
-
-def _contains(path: Path, text: str) -> bool:
-    with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # an empty file can't be mapped
-        return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ).find(text.encode()) >= 0
-    return False
 
 
 def _ask_slurm(*command: str) -> str | None:

@@ -34,9 +34,11 @@ RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UT
 LATER_TRAINING = "-training-"
 """The suffix, before the number, in the names of the run folders of a script's later trainings; they lie beside the
 first."""
+NO_ID = "none"  # torchrun's name for a job without `--rdzv-id`
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
+NO_ID_FILE = "no_rdzv_id"  # the folder is named after the job's program, and the job's own name is `NO_ID`
 PROBATION_FILE = "probation"  # exists during the first steps: so long a failed job may fall back
 FIXED_PLACES_FILE = "fixed_places"  # see `fix_places`
 BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
@@ -61,6 +63,12 @@ def name_of(folder: Path | None) -> str:
     """Return the `name` that `create` got for this folder; empty for any other folder."""
     match = None if folder is None else RUN_NAME.fullmatch(folder.name)
     return match["name"] if match else ""
+
+
+def job_name_of(folder: Path) -> str:
+    """Return the name by which a job finds its earlier runs: that of its folder, but see `NO_ID_FILE`."""
+    first = of_first_training(folder)
+    return NO_ID + folder.name.removeprefix(first.name) if os.path.exists(first / NO_ID_FILE) else name_of(folder)
 
 
 def of_first_training(folder: Path) -> Path:

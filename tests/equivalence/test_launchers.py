@@ -1,6 +1,7 @@
 """Commands that other systems write for torchrun work with our backend."""
 
 import os
+import shlex
 import signal
 import sys
 from pathlib import Path
@@ -60,11 +61,14 @@ def test_nodes_meet_at_the_master_and_have_the_ranks_that_they_name(
     job.finish(unharmed, [0, 0, 0])
 
 
-def test_a_standalone_job_replaces_a_worker(job: TrainJob, unharmed: dict[int, str]):
-    flags = ["--standalone", "--rdzv-backend=elaswave", "--nproc-per-node=2", "--max-restarts=3"]
-    job.start([*TORCHRUN, *flags, *job.command()])
-    job.replace_one(2)
-    job.finish(unharmed, [0])
+def test_processes_of_torchrun_without_our_backend_are_refused_with_the_right_command(job: TrainJob):
+    words = ["--nproc-per-node=2", *job.command()]
+    agent = job.start([*TORCHRUN, *words])
+    assert job.ended(agent) == 1
+    lines = {line for line in job.output(agent).splitlines() if "elaswave: " in line}
+    assert len(lines) == 1, job.story()
+    assert lines.pop().endswith(f"torchrun --rdzv-backend=elaswave {shlex.join(words)}")
+    assert "step 1" not in job.output(agent)
 
 
 @pytest.mark.slow

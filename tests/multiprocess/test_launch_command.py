@@ -16,7 +16,7 @@ from elaswave.run.monitor.runs import read_history
 LAUNCH = """
 import sys
 from elaswave.cli import launch, main
-launch.WORKER_MODULE = "support.toy_worker"
+launch.TRAINER_MODULE = "support.toy_worker"
 sys.exit(main.main(["launch", *sys.argv[1:]]))
 """
 

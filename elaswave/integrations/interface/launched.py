@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -42,8 +43,10 @@ from elaswave.job import join as join_job
 from elaswave.launch.launch_settings import elasticity_of, with_launcher_settings
 from elaswave.launch.unedited import marks, rank_variables
 from elaswave.launch.worker import arrival, successor
-from elaswave.launch.worker.arrival import hidden_variables, starts_as_main
-from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.launch.worker.arrival import hidden_variables, initial_workers, starts_as_main
+from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_worker
+from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
+from elaswave.launch.worker.node_client import LOCAL_RANK
 from elaswave.run.run_folder import current_run_folder, has_begun
 from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.replay.numbers import call_site_of
@@ -69,15 +72,11 @@ LAUNCHER_VARIABLES = (
     *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
 )
 VISIBLE_VARIABLES = ("RANK", "WORLD_SIZE")  # scripts derive sizes from these; Accelerate is kept from reading them
-NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
-LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 
 _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
 is_hiding_deferred = False  # true until an Accelerator is made, if only another package has imported accelerate
 unedited_script = ""  # name of a script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
-_is_world_installed = False
-_is_size_declared = False  # this process has no launcher, but does the work of several workers and reports their number
 _is_announced = False  # the user has been told about `unedited_script`
 
 
@@ -92,10 +91,10 @@ def hide_launcher() -> None:
     The script still sees `RANK` and `WORLD_SIZE`, and `world` answers its collectives. Adapters call this for a script
     that is elastic, and so doesn't keep its own processes. Further calls change nothing.
     """
-    global device_index, is_hiding_deferred, _is_size_declared
+    global device_index, is_hiding_deferred
     is_hiding_deferred = False
     if not has_launcher() and "WORLD_SIZE" not in os.environ and initial_workers() > 1:
-        _is_size_declared = True
+        arrival.is_size_declared = True
         _show_world("0")
     if not has_launcher() or is_launcher_hidden():
         return
@@ -127,13 +126,11 @@ def show_size(workers: int) -> None:
         _install_world()
 
 
+@cache
 def _install_world() -> None:
     """Give torch and Accelerate the process group that `world` serves, once."""
-    global _is_world_installed
-    if not _is_world_installed:
-        _is_world_installed = True
-        default_group.install()
-        accelerate_state.install(world, default_group)
+    default_group.install()
+    accelerate_state.install(world, default_group)
 
 
 def is_launcher_hidden() -> bool:
@@ -143,7 +140,7 @@ def is_launcher_hidden() -> bool:
 @contextmanager
 def launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
-    is_shown = is_launcher_hidden() or _is_size_declared
+    is_shown = is_launcher_hidden() or arrival.is_size_declared
     shown = {name: os.environ.pop(name) for name in VISIBLE_VARIABLES if is_shown and name in os.environ}
     os.environ.update(hidden_variables)
     try:
@@ -160,9 +157,7 @@ def check_launcher() -> None:
     has_own_group = has_process_group() and _held_job is None  # a job with sharded models provides one
     if unedited_script and has_launcher() and has_own_group:
         raise NotElastic("torch.distributed", "the default process group", *OWN_GROUP_REFUSAL)
-    if not (has_launcher() or _is_size_declared) and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-        why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
-        raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
+    refuse_separate_copies(allows_children=False)
 
 
 def join(seed: int | None) -> Job:
@@ -234,9 +229,6 @@ def check_joined(job: Job, package: str, entry: str) -> None:
     if not job.member.is_in_job:
         reason = "has trained in each worker alone, past the classes of elaswave"
         raise NotElastic(package, entry, reason, "look whether something is replaced in the script")
-
-
-initial_workers = arrival.initial_workers
 
 
 def _has_framework() -> bool:

@@ -30,6 +30,7 @@ from elaswave.integrations.interface.single_gpu import SPREADING_MAPS, on_own_gp
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.variables import read_variables
 from elaswave.launch import write_sandbox
+from elaswave.launch.unedited.frameworks import MODELS
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
@@ -51,7 +52,6 @@ CONVERTED_WEIGHTS = Patch(
     switch="Only in a script that asks for FSDP or ZeRO; `ELASWAVE_OWN_PROCESSES=1` leaves it as it is.",
 )
 
-MODELS = "transformers.modeling_utils"
 CONVERSIONS = "transformers.core_model_loading"
 TENSOR_DATA = vars(torch._C.TensorBase)["data"]
 

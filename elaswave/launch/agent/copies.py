@@ -3,13 +3,12 @@
 import contextlib
 import os
 import secrets
-import select
 import socket
 import struct
 from collections.abc import Collection, Mapping, Sequence
 
 from elaswave.base.fork_channel import receive_message, send_message
-from elaswave.base.processes import parent_pid
+from elaswave.base.processes import is_readable, parent_pid
 from elaswave.launch.agent.fork_server import FORK_TIMEOUT_S, AdoptedProcess, adopting
 
 CONNECTIONS_MAX = 64
@@ -33,7 +32,7 @@ class CopyListener:
 
     def _accept(self) -> None:
         """Accept the connections that wait, but only those of this agent's children."""
-        while _is_readable(self._listener):
+        while is_readable(self._listener.fileno(), 0.0):
             connection, _ = self._listener.accept()
             pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if user == os.getuid() and parent_pid(pid) == os.getpid() and len(self._connections) < CONNECTIONS_MAX:
@@ -50,7 +49,7 @@ class CopyListener:
         """
         self._accept()
         for pid, connection in [*self._connections.items()]:
-            if _is_readable(connection) and not _has_message(connection):  # no copy will come
+            if is_readable(connection.fileno(), 0.0) and not _has_message(connection):  # no copy will come
                 self._connections.pop(pid).close()
         return [connection for pid, connection in self._connections.items() if pid not in spare_pids]
 
@@ -59,7 +58,7 @@ class CopyListener:
 
         The copy ends if that connection is closed.
         """
-        ready = next(filter(_is_readable, self.pending(spare_pids)), None)
+        ready = next((waiting for waiting in self.pending(spare_pids) if is_readable(waiting.fileno(), 0.0)), None)
         self._connections = {
             pid: connection for pid, connection in self._connections.items() if connection is not ready
         }
@@ -86,12 +85,6 @@ def adopt(
         receive_message(connection)  # the fork's message that it is ready
         send_message(connection, variables, [stdout, stderr])
         return AdoptedProcess(receive_message(connection)[0]["pid"], command)
-
-
-def _is_readable(connection: socket.socket) -> bool:
-    poller = select.poll()
-    poller.register(connection, select.POLLIN)
-    return bool(poller.poll(0))
 
 
 def _has_message(connection: socket.socket) -> bool:

@@ -23,7 +23,6 @@ import subprocess
 import sys
 import threading
 import typing
-import warnings
 import weakref
 from collections.abc import Iterator, KeysView, Mapping, Sequence
 from pathlib import Path
@@ -33,8 +32,8 @@ from typing import Any, ClassVar, NoReturn
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.patches import Patch
 from elaswave.base.process_watch import ProcessWatch
-from elaswave.base.processes import is_readable, kill_session, parent_pid
-from elaswave.launch import bootstrap
+from elaswave.base.processes import fork_with_threads, is_readable, kill_session, parent_pid
+from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.agent import started_script
 from elaswave.launch.agent.started_script import PYTHON, UNKNOWN_VARIABLE, StartedScript
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
@@ -80,6 +79,7 @@ SIGNAL_HANDLERS = {
 _ARG_START = 45  # indices of fields of /proc/self/stat, counted from the state
 _ARG_END = 46
 STARTS_MAX = 3
+SLOW_IMPORTS_S = 10.0
 IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
 STOP_TIMEOUT_S = 5.0
@@ -254,9 +254,7 @@ def exit_as_python_would(error: BaseException | None) -> NoReturn:
             status = chosen_exit.code if isinstance(chosen_exit.code, int) else 1
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            stream.flush()
+    write_sandbox.flush_streams()
     ctypes.CDLL(None).fflush(None)
     if type(error) is KeyboardInterrupt:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
@@ -349,9 +347,7 @@ class ForkServerLoop:
         """
         pid_reader, pid_writer = os.pipe()
         start_reader, start_writer = os.pipe()
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, such as numpy's
-            intermediate = os.fork()
+        intermediate = fork_with_threads()  # such as numpy's
         if intermediate == 0:
             os.close(start_writer)
             with contextlib.suppress(OSError):
@@ -497,6 +493,10 @@ class ForkServer:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    def has_slow_imports(self) -> bool:
+        """Return whether the imports still run after `SLOW_IMPORTS_S`; False at once after `wait_for_imports`."""
+        return self._is_first_wait and not is_readable(self._socket.fileno(), SLOW_IMPORTS_S)
 
     def wait_for_imports(self) -> bool:
         """Return whether the server has done its imports and can fork; only the first call waits for that."""

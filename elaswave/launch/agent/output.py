@@ -16,6 +16,7 @@ from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 
 from elaswave.base.log import log
 from elaswave.base.topology import View
+from elaswave.launch.bootstrap import SUPERVISE, SUPERVISED
 from elaswave.launch.restarts.policy import error_kind_of
 from elaswave.launch.worker.exit_report import ExitReport
 
@@ -28,7 +29,6 @@ FORMING_S = 15.0  # a job that has not formed after this time is waiting for som
 PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
 EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
 STOP_TIMEOUT_S = 5.0
-SUPERVISOR_VARIABLES = ("ELASWAVE_SUPERVISE", "ELASWAVE_SUPERVISED")  # they would turn a process into a supervisor
 
 
 class OutputPaths(NamedTuple):
@@ -231,7 +231,8 @@ class MonitorProcess:
         if not self._listen:
             return
         command = ["-m", "elaswave.launch.bootstrap", "elaswave.cli.main", "serve", str(run_folder)]
-        environment = {name: value for name, value in os.environ.items() if name not in SUPERVISOR_VARIABLES}
+        # These variables would turn the process into a supervisor.
+        environment = {name: value for name, value in os.environ.items() if name not in (SUPERVISE, SUPERVISED)}
         self._process = subprocess.Popen(
             [sys.executable, *command, "--patient", "--listen", self._listen],
             env={**environment, "ELASWAVE_PARENT_PID": str(os.getpid())},

@@ -31,6 +31,7 @@ from elaswave.launch import bootstrap
 from elaswave.launch.agent import torchrun_flags
 from elaswave.launch.agent.output import MonitorProcess
 from elaswave.launch.agent.torchrun_flags import TorchrunFlags
+from elaswave.launch.worker.arrival import WORKERS
 from elaswave.launch.worker.notices import end_as_first_process
 from elaswave.run import run_folder
 
@@ -41,9 +42,6 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
-WORKERS = "ELASWAVE_WORKERS"
-"""The environment variable that tells workers how many the job starts with. Unlike WORLD_SIZE it is the same for
-workers that join later."""
 POLL_S = 0.2
 SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
@@ -134,6 +132,9 @@ class ElasticRendezvous(RendezvousHandler):
         self._events = JsonlSink()
         self._monitor = MonitorProcess(settings.monitor)
         self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
+        # Several nodes may have their programs under different names, and must agree on the folder.
+        is_named_by_program = params.run_id == run_folder.NO_ID and params.max_nodes == 1 and not self._known_folder
+        self._program_name = torchrun_flags.name_of_program(flags) if is_named_by_program else ""
 
     def get_backend(self) -> str:
         return torchrun_flags.BACKEND
@@ -193,6 +194,8 @@ class ElasticRendezvous(RendezvousHandler):
             return service
         folder = self._folder_of(service.job_started)
         self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
+        if self._program_name:
+            (folder / run_folder.NO_ID_FILE).touch()
         self._monitor.start(folder)
         os.environ.update(service.worker_env() | variables_for_workers(self.settings))
         os.environ[run_folder.RUN_FOLDER_VARIABLE] = str(folder)
@@ -239,7 +242,9 @@ class ElasticRendezvous(RendezvousHandler):
 
     def _folder_of(self, started: str) -> Path:
         """Return the run folder: the one known before the start, or else that of the job that began at `started`."""
-        return self._known_folder or run_folder.of_torchrun(self.get_run_id(), started, os.environ)
+        return self._known_folder or run_folder.of_torchrun(
+            self._program_name or self.get_run_id(), started, os.environ
+        )
 
     def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
         """Build this node's service of the control plane from the settings, without starting it.

@@ -4,7 +4,6 @@
 agent stays in place, and every worker gets a supervisor instead (`supervise.py`).
 """
 
-import importlib
 import inspect
 import os
 from dataclasses import dataclass
@@ -13,12 +12,13 @@ from typing import Any
 
 import torch
 
+from elaswave.base.foreign_code import resolve
 from elaswave.base.internals import TORCHRUN_INTERNALS
 from elaswave.base.releases import TORCH, release_of
+from elaswave.launch.worker.trial_start import LAUNCHER
 
 FORCE_SUPERVISE = "ELASWAVE_FORCE_SUPERVISE"  # set to 1 to use supervisors although the agent could be replaced
 
-_LAUNCHER = "torch.distributed.launcher.api"
 _AGENT = "torch.distributed.elastic.agent.server.local_elastic_agent"
 _SERVER = "torch.distributed.elastic.agent.server.api"
 _PROCESSES = "torch.distributed.elastic.multiprocessing.api"
@@ -36,8 +36,8 @@ class Requirement:
 
 REQUIREMENTS = (
     # launch_agent() builds the handler, whose creator installs our agent class, before it looks the class up
-    Requirement(_LAUNCHER, "LocalElasticAgent"),
-    Requirement(_LAUNCHER, "launch_agent", source=("get_rendezvous_handler", "LocalElasticAgent")),
+    Requirement(LAUNCHER, "LocalElasticAgent"),
+    Requirement(LAUNCHER, "launch_agent", source=("get_rendezvous_handler", "LocalElasticAgent")),
     # overridden or called in local_agent.py
     Requirement(_AGENT, "LocalElasticAgent._start_workers", ("worker_group",), ("_pcontext",)),
     Requirement(_AGENT, "LocalElasticAgent._monitor_workers", ("worker_group",), ("pids", "workers", "id")),
@@ -80,20 +80,14 @@ def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:
 def _check(requirement: Requirement) -> str | None:
     """Return a line that says how the installed torch fails a requirement; None if it meets it."""
     where = f"torch {torch.__version__}: {requirement.module}.{requirement.path}"
-    try:
-        attribute: Any = importlib.import_module(requirement.module)
-        for part in requirement.path.split("."):
-            attribute = getattr(attribute, part)
-    except (ImportError, AttributeError):
+    attribute = next(iter(resolve(f"{requirement.module}:{requirement.path}")), None)
+    if attribute is None:
         return f"{where} is gone"
-    if requirement.parameters:
-        parameters = inspect.signature(attribute).parameters
-        missing = [name for name in requirement.parameters if name not in parameters]
-        if missing:
-            return f"{where} no longer takes {', '.join(missing)}"
+    parameters = inspect.signature(attribute).parameters if requirement.parameters else {}
+    if missing := [name for name in requirement.parameters if name not in parameters]:
+        return f"{where} no longer takes {', '.join(missing)}"
     names = _names_used(attribute) if requirement.source else set()
-    missing = [name for name in requirement.source if name not in names]
-    if missing:
+    if missing := [name for name in requirement.source if name not in names]:
         return f"{where} no longer uses {', '.join(missing)}"
     return None
 

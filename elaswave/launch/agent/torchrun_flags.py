@@ -6,13 +6,17 @@ and calls that function with what it has made of them and of its config.
 
 import argparse
 import inspect
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
+from pathlib import Path
 
 from elaswave.base.patches import Patch
 from elaswave.config import Elasticity
+from elaswave.config.loading import load, split_command
 from elaswave.errors import ConfigError
-from elaswave.launch.launch_settings import seeds_of
+from elaswave.launch.launch_settings import TORCHRUN_MODULE, TRAINER_MODULE, seeds_of
+from elaswave.run.run_folder import NO_ID
 
 TORCHRUN_FLAGS = Patch(
     name="torchrun-flags",
@@ -26,8 +30,8 @@ TORCHRUN_FLAGS = Patch(
 )
 
 BACKEND = "elaswave"
-TORCHRUN_MODULE = "torch.distributed.run"
 SHUTDOWN_TIMEOUT = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"  # torchrun's default for `--shutdown-timeout`
+NAME_MAX = 100  # characters of a program's name in that of a run folder
 JOIN_TIMEOUTS = ("join_timeout", "timeout")  # keys of `--rdzv-conf`: how long c10d and static wait for the nodes
 
 
@@ -125,4 +129,14 @@ def as_typed(argv: Sequence[str], flags: TorchrunFlags, environ: Mapping[str, st
     parser.add_argument("--rdzv-backend", "--rdzv_backend", nargs="?", default=environ.get("PET_RDZV_BACKEND", ""))
     parser.add_argument("--rdzv-id", "--rdzv_id", nargs="?", default=environ.get("PET_RDZV_ID"))
     typed, _ = parser.parse_known_args(argv[1 : len(argv) - len(flags.script_words)])
-    return typed.rdzv_backend, typed.rdzv_id or "none"
+    return typed.rdzv_backend, typed.rdzv_id or NO_ID
+
+
+def name_of_program(flags: TorchrunFlags) -> str:
+    """Return the name of the workers' script; for the built-in trainer, `run.name` or else the name of its config."""
+    name = Path(flags.training_script).stem
+    if flags.module and flags.training_script == TRAINER_MODULE:
+        path, overrides = split_command(flags.training_script_args, TRAINER_MODULE)
+        run = load(path, overrides).run
+        name = run.name if "name" in run.model_fields_set else Path(path).stem
+    return re.sub(r"training\W+(?=\d)", "training_", name[:NAME_MAX])  # see `LATER_TRAINING`

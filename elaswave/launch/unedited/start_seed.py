@@ -21,7 +21,7 @@ from elaswave.base import outages
 from elaswave.base.files import write_file
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
-from elaswave.launch import mailbox
+from elaswave.launch import mailbox, write_sandbox
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.launch.worker import arrival
 from elaswave.launch.worker.import_hooks import AfterImport
@@ -132,6 +132,5 @@ def _begin_again(seed: int, why: str) -> None:
 
 def _end_process() -> NoReturn:
     """Exit at once, without the script's handlers, which might save an untrained model."""
-    sys.stdout.flush()
-    sys.stderr.flush()
+    write_sandbox.flush_streams()
     os._exit(EXIT_GOES_BACK)

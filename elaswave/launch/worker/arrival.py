@@ -9,7 +9,7 @@ from elaswave.errors import DeadlineExceeded
 from elaswave.launch import write_sandbox
 from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, elasticity_of
 from elaswave.launch.worker import successor
-from elaswave.launch.worker.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
+from elaswave.launch.worker.exit_report import ERROR_FILE, exit_or_raise, is_worker, this_worker
 from elaswave.run.run_folder import BEGAN_FILE, current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
@@ -19,6 +19,7 @@ ALL_RESTART = "ELASWAVE_ALL_RESTART"  # 1: the processes before this one had a p
 POLL_S = 0.05
 
 hidden_variables: dict[str, str] = {}  # of the launcher, which frameworks must not find in the environment
+is_size_declared = False  # this process has no launcher, but does the work of several workers and reports their number
 _arrived_pid = 0  # the process that has called `sandbox_if_late`
 
 
@@ -142,7 +143,7 @@ def wait_for_first_step() -> None:
     while not has_begun(folder):
         if deadline.passed():
             problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
-            error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
-            exit_with(error)  # exit directly, as the script might catch an exception and go on
-            raise error
+            exit_or_raise(
+                DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
+            )
         time.sleep(POLL_S)

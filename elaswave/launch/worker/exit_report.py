@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Any, NoReturn
 
 from elaswave import errors
 from elaswave.base import outages
@@ -102,7 +102,13 @@ def is_worker() -> bool:
 
 def install() -> None:
     """Make a worker report the script's uncaught errors to its agent; do nothing in any other process."""
-    if is_worker() and getattr(sys.excepthook, "__module__", "") != __name__:
+    if is_worker():
+        report_uncaught_errors()
+
+
+def report_uncaught_errors() -> None:
+    """Let an uncaught error of ElasWave end this process with one line; a worker reports all errors to its agent."""
+    if getattr(sys.excepthook, "__module__", "") != __name__:
         sys.excepthook = _reporting_hook(sys.excepthook)
 
 
@@ -183,9 +189,14 @@ def exit_with(error: BaseException) -> None:
     except SystemExit as chosen_exit:
         status = chosen_exit.code
     finally:
-        sys.stdout.flush()
-        sys.stderr.flush()
+        write_sandbox.flush_streams()
         os._exit(status if isinstance(status, int) else 1)
+
+
+def exit_or_raise(error: BaseException) -> NoReturn:
+    """End this worker with an error that the script can't catch; in any other process, raise it."""
+    exit_with(error)
+    raise error
 
 
 def is_refusal(error: BaseException) -> bool:

@@ -3,6 +3,7 @@
 import hashlib
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 
 import torch
@@ -80,8 +81,6 @@ def addresses_of(tensors: Iterable[torch.Tensor]) -> set[int]:
     """
     addresses = set[int]()
     for tensor in tensors:
-        try:
+        with suppress(*UNREADABLE):  # it has no storage of its own
             addresses.add(local_shard(tensor).data_ptr())
-        except UNREADABLE:  # it has no storage of its own
-            continue
     return addresses - {0}

@@ -12,9 +12,9 @@ from elaswave.base import gpus
 from elaswave.base.clock import Deadline
 from elaswave.base.gpus import NODE_GPUS, VISIBLE, Gpu
 from elaswave.base.process_watch import wait_for_end
-from elaswave.errors import ElasWaveError, Faulty, Fenced
+from elaswave.errors import Faulty, Fenced
 from elaswave.launch.worker.arrival import is_late, is_spare
-from elaswave.launch.worker.exit_report import exit_with, is_worker, this_worker
+from elaswave.launch.worker.exit_report import exit_or_raise, is_worker, this_worker
 
 WAITS_EARLY = "ELASWAVE_STANDBY_WAITS_EARLY"  # set by an agent whose standby has failed without a GPU
 GPUS_OF_RANKS = "ELASWAVE_GPUS_OF_RANKS"
@@ -93,7 +93,7 @@ class GpuClaim:
             gpus.start_driver(self._visible)
         elif this_worker.lacks_gpu and is_worker():
             if threading.current_thread() is not threading.main_thread():  # which alone may talk to the agent
-                _end_with(Fenced("a thread of the script needs the GPU"))
+                exit_or_raise(Fenced("a thread of the script needs the GPU"))
             self._wait_for_rank()
 
     def index_for(self, local_rank: int) -> int:
@@ -114,10 +114,10 @@ class GpuClaim:
             os.environ[VISIBLE] = gpu.label
         self.seen = gpus.start_driver(gpu.uuid if self.is_exclusive else self._visible)
         if gpu.uuid not in self.seen and this_worker.lacks_gpu and gpus.GpuListing(gpu.uuid).result():
-            _end_with(Fenced("a library has started CUDA's driver before this standby had a GPU"))
+            exit_or_raise(Fenced("a library has started CUDA's driver before this standby had a GPU"))
         this_worker.lacks_gpu = False
         if gpu.uuid not in self.seen:
-            _end_with(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
+            exit_or_raise(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
         self.index = self.seen.index(gpu.uuid)
         _wait_for_exit(self._predecessor_pid)
 
@@ -126,12 +126,6 @@ def gpus_of_ranks(visible: str | None, workers: int) -> str:
     """Return the value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
     labels = map(str, range(workers)) if visible is None else visible.split(",")[:workers]
     return ",".join(label.strip() for label in labels)
-
-
-def _end_with(error: ElasWaveError) -> None:
-    """End this worker with an error that the script can't catch; in any other process, raise it."""
-    exit_with(error)  # the script might catch an exception, and continue on the CPU
-    raise error
 
 
 def _wait_for_exit(pid: int) -> None:

@@ -6,15 +6,14 @@ compiler nothing can be compiled, and the wrapped methods can be called directly
 """
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import wraps
 from importlib import import_module
-from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder
 from types import FunctionType, ModuleType
 from typing import Any
 
 from elaswave.base.patches import Patch
+from elaswave.launch.worker.import_hooks import AfterImport
 
 LATE_COMPILER = Patch(
     name="late-compiler",
@@ -38,33 +37,13 @@ def install() -> None:
         return
     if OPTIMIZERS in sys.modules:
         _bypass_wrappers(sys.modules[OPTIMIZERS])
-    elif not any(isinstance(finder, _OptimizersFinder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _OptimizersFinder())
+    else:
+        AfterImport([OPTIMIZERS], lambda name: _bypass_wrappers(sys.modules[name])).begin()
 
 
 def import_compiler() -> None:
     """Import now what torch imports when something is first compiled (seconds); forked processes share it."""
     import_module(COMPILER)
-
-
-class _OptimizersFinder(MetaPathFinder):
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        """Make the import of `torch.optim` end with `_bypass_wrappers`, and remove this finder."""
-        if fullname != OPTIMIZERS:
-            return None
-        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
-        spec = PathFinder.find_spec(fullname, path, target)
-        if spec is not None and spec.loader is not None:
-            plain_exec_module = spec.loader.exec_module
-
-            def load(module: ModuleType) -> None:
-                plain_exec_module(module)
-                _bypass_wrappers(module)
-
-            spec.loader.exec_module = load
-        return spec
 
 
 def _bypass_wrappers(optimizers: ModuleType) -> None:

@@ -6,7 +6,6 @@ fork as the next standby. So however many workers fail, the beginning of the scr
 
 import contextlib
 import ctypes
-import fcntl
 import mmap
 import os
 import random
@@ -14,7 +13,6 @@ import socket
 import stat
 import threading
 import time
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,6 +20,7 @@ from elaswave.base import background_writes
 from elaswave.base.clock import Deadline
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.log import worker_log
+from elaswave.base.processes import fork_with_threads
 from elaswave.launch import bootstrap, write_sandbox
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
@@ -31,7 +30,6 @@ ADOPTION_S = 30.0
 POLL_S = 0.002
 SHARED_BYTES_MAX = 256 << 20  # of shared memory, of which a copy gets one of its own
 HARMLESS_THREADS = ("elaswave-heartbeat", background_writes.THREAD_NAME, "tqdm_monitor")
-MAP_FIXED = 0x10
 NO_COPIES_MARK = "no-copies"  # a file in the run folder: the user knows why there are none
 
 _agent_connection: socket.socket | None = None
@@ -75,7 +73,7 @@ def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]
         positions = _file_positions()
         random_state = random.getstate()  # Python seeds this generator anew in a fork
         try:
-            intermediate_pid = _fork()
+            intermediate_pid = fork_with_threads()
         except OSError as error:
             _print_once(f"further replacements will run the script from its first line, as a fork has failed: {error}")
             return False
@@ -91,12 +89,6 @@ def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]
             os._exit(bootstrap.EXIT_ORPHAN)
     random.setstate(random_state)
     return True
-
-
-def _fork() -> int:
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about threads, which `_why_no_copy` has checked
-        return os.fork()
 
 
 def _reap(pid: int) -> None:
@@ -160,22 +152,16 @@ def _separate_from_original(
     """
     for descriptor, status in write_sandbox.open_descriptors():
         if descriptor in positions:
-            flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             with contextlib.suppress(OSError):
-                reopened = os.open(f"/proc/self/fd/{descriptor}", flags)
-                os.lseek(reopened, positions[descriptor], os.SEEK_SET)
-                write_sandbox.replace_descriptor(descriptor, reopened)
+                write_sandbox.reopen(descriptor, Path(f"/proc/self/fd/{descriptor}"), positions[descriptor])
         elif (
             stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
         ) and descriptor != agent_connection.fileno():
             stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
             peer.close()
             write_sandbox.replace_descriptor(descriptor, stand_in.detach())
-    map_memory = ctypes.CDLL(None).mmap
-    map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     for start, content in contents.items():
-        flags = mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_FIXED
-        map_memory(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
+        write_sandbox.map_shared(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE)
         ctypes.memmove(start, content, len(content))
 
 
@@ -188,7 +174,7 @@ def _be_adopted(agent_connection: socket.socket) -> None:
     deadline = Deadline(ADOPTION_S)
     send_message(agent_connection, {})  # tells the agent that this fork is ready
     request, (stdout, stderr) = receive_message(agent_connection)
-    if _fork():
+    if fork_with_threads():
         os._exit(0)
     while os.getppid() != agent:
         if deadline.passed():

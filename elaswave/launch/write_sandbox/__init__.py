@@ -7,7 +7,13 @@ A spare or a new worker repeats what the other workers have done before: their `
 Imports no torch, as a script may set variables before it does so.
 """
 
-from elaswave.launch.write_sandbox.descriptors import move_to_ends, open_descriptors, replace_descriptor
+from elaswave.launch.write_sandbox.descriptors import (
+    map_shared,
+    move_to_ends,
+    open_descriptors,
+    reopen,
+    replace_descriptor,
+)
 from elaswave.launch.write_sandbox.folder import (
     original_of,
     outside_of_sandbox,
@@ -20,6 +26,7 @@ from elaswave.launch.write_sandbox.process import (
     begin,
     begin_copy,
     end,
+    flush_streams,
     for_whole_job,
     has_temporary_files,
     is_available,
@@ -36,16 +43,19 @@ __all__ = [
     "begin_copy",
     "end",
     "file_history",
+    "flush_streams",
     "for_whole_job",
     "has_temporary_files",
     "is_available",
     "is_sandboxed",
+    "map_shared",
     "move_to_ends",
     "open_descriptors",
     "original_of",
     "outside_of_sandbox",
     "remove_abandoned_folders",
     "remove_history",
+    "reopen",
     "replace_descriptor",
     "shared_folder",
     "show_output",

@@ -147,9 +147,10 @@ class _OpenStandIn:
     def move_to(self, path: Path) -> None:
         """Point all descriptors and memory mappings of this stand-in to the file at `path`, at the same positions."""
         for descriptor in self.descriptors:
-            _reopen(descriptor, path, os.lseek(descriptor, 0, os.SEEK_CUR))
+            reopen(descriptor, path, os.lseek(descriptor, 0, os.SEEK_CUR))
         for mapping in self.mappings:
-            _map_again(mapping, path)
+            with path.open("r+b") as file:
+                map_shared(mapping.address, mapping.size, mapping.protection, file.fileno(), mapping.offset)
 
 
 def restore_real_files() -> dict[Path, Path]:
@@ -176,7 +177,7 @@ def restore_real_files() -> dict[Path, Path]:
         with contextlib.suppress(FileNotFoundError):  # its folder is gone, and with it the file of the others
             if stand_in.descriptors and not stand_in.mappings and streams.issuperset(stand_in.descriptors):
                 for descriptor in stand_in.descriptors:
-                    _reopen(descriptor, path, None)
+                    reopen(descriptor, path, None)
                 continue
             has_content = path.exists() and path.stat().st_size > 0
             if path.parent in locked_folders or (has_content and not stand_in.fits_real_file()):
@@ -211,20 +212,19 @@ def _header(path: str | Path) -> bytes:
         return file.read(SQLITE_VERSION.stop)
 
 
-def _reopen(descriptor: int, path: Path, position: int | None) -> None:
+def reopen(descriptor: int, path: Path, position: int | None) -> None:
     """Point a descriptor to the file at `path`, at a position, or without one at the file's end."""
     real = os.open(path, _flags(descriptor) | os.O_CREAT, 0o666)
     os.lseek(real, position or 0, os.SEEK_END if position is None else os.SEEK_SET)
     replace_descriptor(descriptor, real)
 
 
-def _map_again(mapping: _Mapping, path: Path) -> None:
-    """Replace a shared memory mapping by one of the file at `path`, at the same address."""
+def map_shared(address: int, size: int, protection: int, descriptor: int = -1, offset: int = 0) -> None:
+    """Replace a shared memory mapping by one of a file, or else of new memory, at the same address."""
     map_memory = ctypes.CDLL(None).mmap
     map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-    with path.open("r+b") as file:
-        flags = mmap.MAP_SHARED | MAP_FIXED
-        map_memory(mapping.address, mapping.size, mapping.protection, flags, file.fileno(), mapping.offset)
+    flags = mmap.MAP_SHARED | MAP_FIXED | (mmap.MAP_ANONYMOUS if descriptor < 0 else 0)
+    map_memory(address, size, protection, flags, descriptor, offset)
 
 
 def _new_name(path: Path, renamed: dict[Path, Path]) -> Path:

@@ -5,7 +5,7 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +53,6 @@ _is_sandboxed = _folder is not None  # also without the library, and so without 
 _may_create_in_replay: bool | None = None  # None before the replay
 _job_paths: Sequence[str] = ()
 _preloaded = ""  # the entry that this process has added to LD_PRELOAD
-_is_safetensors_watched = False
 _real_streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
 
 
@@ -177,12 +176,10 @@ def _compiled() -> Any:
     return library.load(library.SEAL)
 
 
+@cache
 def watch_safetensors() -> None:
     """Route the files that safetensors writes through the sandbox and the file history, once it is imported."""
-    global _is_safetensors_watched
-    if not _is_safetensors_watched:
-        _is_safetensors_watched = True
-        AfterImport(["safetensors"], _patch_safetensors).begin()
+    AfterImport(["safetensors"], _patch_safetensors).begin()
 
 
 def _patch_safetensors(module_name: str) -> None:
@@ -200,7 +197,8 @@ def _patch_safetensors(module_name: str) -> None:
     replace_everywhere({id(plain_serialize_file): serialize_file})
 
 
-def _flush_streams() -> None:
+def flush_streams() -> None:
+    """Flush stdout and stderr, also if the script has closed or removed one."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
@@ -209,7 +207,7 @@ def _flush_streams() -> None:
 def _hide_output() -> None:
     """Send the standard streams to /dev/null: the other workers have printed the same."""
     if not _real_streams:
-        _flush_streams()
+        flush_streams()
         sys.excepthook = partial(_show_error, sys.excepthook)
         for stream in STREAMS:
             _real_streams[stream] = os.dup(stream)
@@ -225,7 +223,7 @@ def _show_error(show: Callable[..., object], *error: object) -> None:
 
 def show_output() -> None:
     """Restore the standard streams, also within the write sandbox, as for the error that ends the process."""
-    _flush_streams()
+    flush_streams()
     terminal.real_stderr = None
     while _real_streams:
         descriptors.replace_descriptor(*_real_streams.popitem())

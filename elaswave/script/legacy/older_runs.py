@@ -1,12 +1,12 @@
 """What the job's own files tell of the steps of a run whose release showed scripts a world size of 1."""
 
-import mmap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.files import contains
 from elaswave.base.log import log
 from elaswave.errors import ConfigError
 from elaswave.run.event_files import Follower, parse_lines
@@ -38,21 +38,13 @@ def planned_steps(run_folder: Path, weights_digest: int) -> int | None:
 
     It helps to infer that run's step size. Returns None if the events of that run aren't found.
     """
-    quoted_digest = f'"{weights_digest:016x}"'.encode()
+    quoted_digest = f'"{weights_digest:016x}"'
     for run in folders.runs_before(run_folder)[:RUNS_MAX]:
         with suppress(OSError):
             paths = Follower(run).files()
-            if any(_contains(path, quoted_digest) for path in paths):
+            if any(contains(path, quoted_digest) for path in paths):
                 return next(filter(None, map(_planned_in, paths)), None)
     return None
-
-
-def _contains(path: Path, text: bytes) -> bool:
-    """Return whether a file contains a text. It searches from the end, as runs resume from one of their last steps."""
-    if not path.stat().st_size:
-        return False
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        return content.rfind(text) >= 0
 
 
 def _planned_in(path: Path) -> int | None:

@@ -28,7 +28,7 @@ from urllib.request import url2pathname
 from elaswave.base import files
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.run.run_folder import RUN_NAME
+from elaswave.run.run_folder import RUN_NAME, job_name_of
 from elaswave.state.checkpoint import lease, remote, storage
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, RESUME_SETTING, Manifest, check_manifest, read_manifest
 from elaswave.state.checkpoint.remote import is_remote
@@ -287,17 +287,16 @@ def _in_configured_folder(run_folder: Path) -> list[Path]:
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     """Return the folders of earlier runs in the same parent folder, newest first.
 
-    With `same_name`, return only those of runs with the same name.
+    With `same_name`, return only those of jobs with the same name.
     """
-    this_run = RUN_NAME.fullmatch(run_folder.name)
-    if this_run is None or not run_folder.parent.is_dir():
+    if not RUN_NAME.fullmatch(run_folder.name) or not run_folder.parent.is_dir():
         return []
+    name = job_name_of(run_folder)
     earlier = []
     for path in run_folder.resolve().parent.iterdir():
-        other = RUN_NAME.fullmatch(path.name)
-        if other is None or path.is_symlink() or not path.is_dir():
+        if not RUN_NAME.fullmatch(path.name) or path.is_symlink() or not path.is_dir():
             continue
-        if _run_order(path.name) < _run_order(run_folder.name) and (not same_name or other["name"] == this_run["name"]):
+        if _run_order(path.name) < _run_order(run_folder.name) and (not same_name or job_name_of(path) == name):
             earlier.append((_run_order(path.name), path))
     return [path for _, path in sorted(earlier, reverse=True)]
 

@@ -333,6 +333,18 @@ def test_a_job_writes_where_its_settings_say_and_its_run_folder_leads_there(tmp_
     assert folders.resolve(str(run)) == folders.path_of_step(elsewhere, 3)
 
 
+def test_jobs_without_an_id_find_each_others_runs_whatever_their_folders_are_called(tmp_path: Path):
+    names = "none", "none-training-2", "gpt", "copy", "copy-training-2", "gpt", "gpt-training-2", "gpt"
+    days = 1, 1, 2, 3, 3, 4, 4, 5
+    runs = [run_of(tmp_path, f"2026010{day}-000000-{name}") for day, name in zip(days, names, strict=True)]
+    older, older_second, named, renamed, renamed_second, present, second, named_again = runs
+    for run in (renamed, present):
+        (run / run_folder.NO_ID_FILE).touch()
+    assert folders.runs_before(present, same_name=True) == [renamed, older]
+    assert folders.runs_before(second, same_name=True) == [renamed_second, older_second]
+    assert folders.runs_before(named_again, same_name=True) == [named]
+
+
 def test_earlier_runs_are_folders_with_the_name_of_a_run_the_newest_first(tmp_path: Path):
     first, second, present = (run_of(tmp_path, f"2026010{day}-000000-{name}") for day, name in enumerate("aba", 1))
     run_of(tmp_path, "notes")

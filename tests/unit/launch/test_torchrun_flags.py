@@ -131,6 +131,23 @@ def test_a_torchrun_that_does_not_ask_for_us_is_left_alone(torchrun, line, varia
     assert "elaswave:" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ("-m elaswave.train --config configs/train/gpt_pipeline.toml", "gpt_pipeline"),
+        ("-m elaswave.train --config=configs/train/gpt_pipeline.toml --run.name first", "first"),
+        ("--standalone scripts/train.py --config other.toml", "train"),
+        ("lora-training-2.py", "lora-training_2"),
+        ("--rdzv-id=mine train.py", "mine"),
+        ("--nnodes=1:2 --rdzv-endpoint=127.0.0.1:29400 train.py", "none"),
+    ],
+)
+def test_a_single_node_without_an_id_names_its_run_folder_after_its_program(torchrun, line, name):
+    _, params, flags = torchrun(f"--rdzv-backend=elaswave {line}")
+    handler = rendezvous.ElasticRendezvous(params, Elasticity(), flags)
+    assert handler._folder_of("20260101-000000").name == f"20260101-000000-{name}"
+
+
 def test_a_launcher_that_overrides_the_variable_is_named(torchrun, capsys):
     def as_accelerate():
         run.run(run.parse_args(["--rdzv-backend=static", "--master-port=7", "train.py"]))
