@@ -15,15 +15,44 @@ from pathlib import Path
 import pytest
 from support.agents import COLD
 from support.torchrun_job import ROOT, STEPS, TrainJob
-from support.training import digests
+from support.training import MiniJob, Starter, digests
+from support.warm import TORCHRUN
 
 from elaswave.cli import check, inject
 from elaswave.errors import ConfigError
+from elaswave.run.run_folder import job_name_of, name_of
 
 
-@pytest.mark.smoke
-def test_spares_take_the_places_of_the_killed_and_the_stopped(job: TrainJob, unharmed: dict[int, str]):
-    job.torchrun(4, environment={"ELASWAVE_SPARES": "1"})
+def test_the_pipeline_of_the_readme_survives_a_kill_with_gloo(job: TrainJob, starter: Starter):
+    """Its layers are narrower here, and its steps wait for the test. One worker without gloo is the reference."""
+    config = "configs/train/gpt_pipeline.toml"  # the package's own: the job runs in another folder
+    small = ["--model.width=16", "--model.sequence_length=8", "--training.steps=24"]
+    small += ["--optimizer.name=support.paced:AdamW"]
+    words = ["--rdzv-backend=elaswave", "--nproc-per-node=4", "-m", "elaswave.train", "--config", config]
+    agent = job.start([TORCHRUN, *words, "--elasticity.collectives=gloo", *small])
+    job.wait("step_committed", collectives="gloo")
+    since = job.poll()
+    assert inject.run(["kill", "3", "--runs", str(job.folder / "runs")]) == 0
+    assert sorted(job.wait_size(3, since)) == [0, 1, 2]
+    job.wait("step_committed", since, epoch=job.wait("view", since)["epoch"], collectives="gloo")
+    job.hurry()
+    text = (ROOT / config).read_text()
+    overrides = [*small, "--elasticity.min_workers=1"]
+    with MiniJob(starter, job.folder / "one", workers=1, config=text, overrides=overrides) as alone:
+        job.finish(digests(alone.wait()), [0])
+    assert "is not restarted: --max-restarts is 0" in job.output(agent)
+    assert name_of(job.run_folder) == job.wait("run")["name"] == "gpt_pipeline"
+    assert job_name_of(job.run_folder) == "none", "it resumes the runs that were named so"
+
+
+@pytest.mark.parametrize(
+    "collectives", [pytest.param("auto", marks=pytest.mark.smoke), pytest.param("gloo", marks=pytest.mark.slow)]
+)
+def test_spares_take_the_places_of_the_killed_and_the_stopped(
+    job: TrainJob, unharmed: dict[int, str], collectives: str
+):
+    command = job.command(f"--elasticity.collectives={collectives}")
+    job.torchrun(4, options=["--standalone"], command=command, environment={"ELASWAVE_SPARES": "1"})
     pids = job.wait_size(4)
     job.wait_running(1, 4)
     since = 0
