@@ -51,8 +51,9 @@ def test_the_pipeline_of_the_readme_survives_a_kill_with_gloo(job: TrainJob, sta
 def test_spares_take_the_places_of_the_killed_and_the_stopped(
     job: TrainJob, unharmed: dict[int, str], collectives: str
 ):
+    """The job is cold, as only a new torchrun keeps our backend in spite of `--standalone`."""
     command = job.command(f"--elasticity.collectives={collectives}")
-    job.torchrun(4, options=["--standalone"], command=command, environment={"ELASWAVE_SPARES": "1"})
+    job.torchrun(4, options=["--standalone"], command=command, environment={"ELASWAVE_SPARES": "1"}, launcher=COLD)
     pids = job.wait_size(4)
     job.wait_running(1, 4)
     since = 0
