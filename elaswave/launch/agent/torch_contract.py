@@ -80,7 +80,7 @@ def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:
 def _check(requirement: Requirement) -> str | None:
     """Return a line that says how the installed torch fails a requirement; None if it meets it."""
     where = f"torch {torch.__version__}: {requirement.module}.{requirement.path}"
-    attribute = next(iter(resolve(f"{requirement.module}:{requirement.path}")), None)
+    attribute: Any = next(iter(resolve(f"{requirement.module}:{requirement.path}")), None)
     if attribute is None:
         return f"{where} is gone"
     parameters = inspect.signature(attribute).parameters if requirement.parameters else {}
