@@ -25,6 +25,7 @@ from elaswave.lab.playback.python_calls import uncounted
 from elaswave.lab.playback.recorded_device import TRACE, polling, replace
 from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
+from elaswave.launch.worker import foreign_launcher
 from elaswave.links import guard, mesh, torch_group
 from elaswave.links.agreements import Merge
 from elaswave.links.group import Group
@@ -198,6 +199,7 @@ def install(setup: Setup, recorder: KernelRecorder) -> None:
     The others are mirrored: each seems to answer what this worker says.
     """
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
+    replace(foreign_launcher, "refuse_separate_copies", lambda: None)  # this process stands for all
     replace(device, "choose", lambda *_: DEVICE)
     replace(mesh, "Group", MirroredGroup)
     replace(joining, "Mesh", MirroredMesh)
