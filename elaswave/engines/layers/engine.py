@@ -270,7 +270,7 @@ class LayersEngine(Engine):
         """
         member = self.member
         messages = device_messages(self, agenda)
-        mark_part = self.governor.throttled(mark_part, self.stage.device)
+        mark_part = self.governor.throttled(mark_part, self.stage.device, self.stage.meter.note_idle)
         executor = Executor(
             self.stage, member.world(), member.step + 1, mark_part, self.poll, computed_passes, messages
         )

@@ -202,8 +202,12 @@ class Governor:
         """The time that work takes at the present clock, as a multiple of that at the nominal one."""
         return 1.0 if self.chosen is None else self.chosen.request.profile.slowdown(self._mhz)
 
-    def throttled(self, mark_part: MarkPart, device: torch.device) -> MarkPart:
-        """Make the marked passes take as long as a simulated clock says; a real clock does that by itself."""
+    def throttled(self, mark_part: MarkPart, device: torch.device, note_idle: Callable[[], None]) -> MarkPart:
+        """Make the marked passes take as long as a simulated clock says; a real clock does that by itself.
+
+        `note_idle` is called before each sleep. Otherwise that would count as time of the layer that a pass ends with,
+        and the next plan would be cut for wrong costs.
+        """
         throttle = self._throttle
         if throttle is None:
             return mark_part
@@ -212,6 +216,7 @@ class Governor:
         def mark_throttled_part(part: StepPart, **fields: int) -> Iterator[None]:
             with mark_part(part, **fields), throttle.at(self._mhz, device):
                 yield
+                note_idle()
 
         return mark_throttled_part
 

@@ -251,6 +251,7 @@ def test_each_worker_is_throttled_to_the_clock_that_it_has_applied(plan: Plan, m
     )
     made.append(workers := Workers(plan, simulated_caps="1:1040"))
     marked_s = []
+    worked_s = []
 
     @contextmanager
     def mark_part(part, **fields):
@@ -261,8 +262,10 @@ def test_each_worker_is_throttled_to_the_clock_that_it_has_applied(plan: Plan, m
     workers.begin()
     clocks = workers.commit()
     for governor in workers.all:
-        with governor.throttled(mark_part, CPU)(StepPart.FORWARD, micro_batch=0):
+        clock.now_s = 0.0
+        with governor.throttled(mark_part, CPU, lambda: worked_s.append(clock.now_s))(StepPart.FORWARD, micro_batch=0):
             clock.now_s += 0.85
     assert clocks[1] == 1040
     assert marked_s == pytest.approx([0.1 + 900 / mhz for mhz in clocks])
-    assert Governor(Config(), Recorder()).throttled(mark_part, CPU) is mark_part
+    assert worked_s == [0.85] * len(clocks), "the meter is told before the sleep"
+    assert Governor(Config(), Recorder()).throttled(mark_part, CPU, lambda: None) is mark_part

@@ -61,6 +61,17 @@ def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter:
     assert told(meter, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
 
 
+def test_all_layers_of_a_leg_share_the_sleep_of_a_simulated_clock(meter: Meter, clock: Hands):
+    for layer, seconds in {2: 1.0, 3: 2.0}.items():
+        clock.at += seconds
+        meter.note_layer(layer, None)
+    meter.note_idle()
+    clock.at += 3.0
+    meter.note_pass(FORWARD, 2, 4, 0.0, 2)
+    meter.commit()
+    assert [row[FORWARD] for row in told(meter, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
+
+
 def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Meter, clock: Hands):
     output = forward(meter, clock, {0: 1.0, 1: 1.0})
     began = meter.now()

@@ -15,6 +15,8 @@ from elaswave.engines.layers.planner.plan import FORWARD, PASSES
 
 LAYER_WORDS = PASSES + 1  # integers reported per layer: nanoseconds by kind of pass, and the work
 
+IDLE = -1  # in place of a layer, in the stamp from which a pass only waits
+
 PassKey = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
 
 
@@ -61,6 +63,11 @@ class Meter:
         """Record that the backward pass has finished the layer above `layer`, whose output gradient has arrived."""
         self._stamps.append((layer + 1, self.now()))
 
+    def note_idle(self) -> None:
+        """Record that the present pass only waits from now on, as for a simulated clock; all its layers share that."""
+        if self._stamps:
+            self._stamps.append((IDLE, self.now()))
+
     def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         """Record the time since `began` for a pass through the layers [start, stop) that has just ended.
 
@@ -88,6 +95,7 @@ class Meter:
 
         The time after the last of these stamps goes to the last layer of the pass.
         """
+        ended = dict(self._stamps).get(IDLE, ended)
         stamps = [(layer, at) for layer, at in self._stamps if start <= layer < stop and at >= began]
         self._stamps.clear()
         before = began
