@@ -106,7 +106,8 @@ class Contestant:
         self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
         timeout = timedelta(seconds=TIMEOUT_S)
         self.store = dist.TCPStore(
-            *listener.getsockname(),
+            LOOPBACK,
+            listener.getsockname()[1],
             None,
             me.rank == 0,
             timeout,

@@ -183,7 +183,7 @@ def _follow_clock(governor: Governor) -> None:
 
     The throttle would also stretch Python's time and the waits for a core, and only for the contender with DVFS.
     """
-    governor.throttled = lambda mark_part, *_: mark_part
+    governor.throttled = lambda mark_part, device, note_idle: mark_part
     paced.DEVICE.clock_slowdown = lambda: governor.slowdown
 
 

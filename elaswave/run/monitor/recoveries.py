@@ -337,7 +337,9 @@ def _fatal_fault(
                 fatal = None
         elif is_victim and fault.what not in HARMLESS_FAULTS:
             fatal = fault
-    return fatal and _Failure(fatal.t, "fault", f"{fatal.what} in {fatal.phase}" if fatal.phase else fatal.what)
+    if fatal is None:
+        return None
+    return _Failure(fatal.t, "fault", f"{fatal.what} in {fatal.phase}" if fatal.phase else fatal.what)
 
 
 def _silence_start_t(history: History, worker_id: str) -> float | None:
