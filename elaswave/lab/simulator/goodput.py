@@ -402,8 +402,8 @@ PAGE_WIDTH = 160  # characters in a line
 
 
 def by_policy(title: str, rows: Mapping[str, Mapping[str, float]]) -> Table:
-    cells = ((TITLES.get(name, name), *(text.format(**row) for text in COLUMNS.values())) for name, row in rows.items())
-    return _table(title, ("simulated", *COLUMNS), cells)
+    cells = ((name, *(text.format(**row) for text in COLUMNS.values())) for name, row in rows.items())
+    return _table(f"{title}\nSimulated, with our versions of the others' policies", ("policy", *COLUMNS), cells)
 
 
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], justify: Any = "right") -> Table:

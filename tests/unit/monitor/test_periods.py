@@ -4,7 +4,7 @@ import io
 from types import SimpleNamespace
 
 import pytest
-from support.events import CONFIG, START_T, Kill, MadeUpRun, write_run
+from support.events import CONFIG, START_T, Kill, MadeUpRun, as_json, write_run
 
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
@@ -19,7 +19,7 @@ from elaswave.run.monitor.page import page
 from elaswave.run.monitor.period_text import TERMINAL_ROWS_MAX, period_rows, period_table
 from elaswave.run.monitor.runs import read_long_history
 from elaswave.run.monitor.state import RunState
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 from elaswave.run.shares import Share
 
 
@@ -263,7 +263,7 @@ def test_one_survivor_tells_a_new_plan_also_if_the_lowest_rank_is_new():
         for index, rank in enumerate(ranks):
             member = SimpleNamespace(
                 index=index,
-                view=SimpleNamespace(ranks=ranks.copy),
+                entered_view=SimpleNamespace(ranks=ranks.copy),
                 client=SimpleNamespace(worker_id=str(rank)),
                 recorder=Recorder((SimpleNamespace(emit=events.append),), {"rank": rank}),
             )
