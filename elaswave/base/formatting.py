@@ -1,8 +1,10 @@
 """Numbers and tables as people read them, and values as JSON can hold them."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
+
+from elaswave.base.ranges import Range, ranges_of
 
 
 def milliseconds(seconds: float | None) -> str:
@@ -66,9 +68,12 @@ def min_to_max(values: Sequence[int]) -> str:
 
 def number_ranges(numbers: Sequence[int]) -> str:
     """Format ascending numbers with consecutive ones combined, such as `0-3, 8`; `none` if there are none."""
-    firsts = [number for number in numbers if number - 1 not in numbers]
-    lasts = [number for number in numbers if number + 1 not in numbers]
-    return ", ".join(min_to_max(pair) for pair in zip(firsts, lasts, strict=True)) or "none"
+    return ranges_text(ranges_of(numbers)) or "none"
+
+
+def ranges_text(ranges: Iterable[Range]) -> str:
+    """Format half-open ranges with their first and last numbers, as in `0-4, 7-8`."""
+    return ", ".join(min_to_max((start, stop - 1)) for start, stop in ranges)
 
 
 def numbered(noun: str, numbers: Sequence[int]) -> str:

@@ -37,7 +37,7 @@ class MemoryPool:
         return "the machine" if self.is_machine else "the container or control group"
 
 
-def _numbers_in(path: Path) -> dict[str, int]:
+def numbers_in(path: Path) -> dict[str, int]:
     """Return the numbers of a kernel file that has a name and a number in each line. Kilobytes become bytes."""
     rows = (line.split() for line in (limits.kernel_text(path) or "").splitlines())
     return {
@@ -64,7 +64,7 @@ class MemoryGauge:
 
     def pools(self) -> list[MemoryPool]:
         """Return the machine's memory pool, and that of each control group whose limit is below the machine's."""
-        machine = _numbers_in(MEMINFO)
+        machine = numbers_in(MEMINFO)
         total_bytes = machine.get("MemTotal") or limits.physical_memory()
         pools = [
             MemoryPool(limit_bytes=total_bytes, free_bytes=machine.get("MemAvailable", total_bytes), is_machine=True)
@@ -76,7 +76,7 @@ class MemoryGauge:
             # hides.
             if limit_bytes >= total_bytes and folder != self._cgroups[-1]:
                 continue
-            stat = _numbers_in(folder / "memory.stat")
+            stat = numbers_in(folder / "memory.stat")
             limit_bytes = min(limit_bytes, stat.get("hierarchical_memory_limit", limit_bytes))
             if limit_bytes < total_bytes:
                 names = (*UNRECLAIMABLE, *UNRECLAIMABLE_OF_KERNEL)
@@ -90,13 +90,13 @@ def peak_bytes(pid: int) -> int:
 
     For a shell script, that is the peak of its largest child.
     """
-    statuses = (_numbers_in(Path(f"/proc/{member}/status")) for member in processes.family(pid))
+    statuses = (numbers_in(Path(f"/proc/{member}/status")) for member in processes.family(pid))
     return max(status.get("VmHWM", status.get("VmRSS", 0)) - status.get("RssFile", 0) for status in statuses)
 
 
 def resident_bytes(pid: int) -> int:
     """Return the memory that a process holds now, without mapped files and shared memory; 0 if there is none."""
-    return _numbers_in(Path(f"/proc/{pid}/status")).get("RssAnon", 0)
+    return numbers_in(Path(f"/proc/{pid}/status")).get("RssAnon", 0)
 
 
 def oom_score_adj() -> int:
@@ -124,8 +124,8 @@ class OomKills:
         """Find the kernel's counter of kills, that of the control group or else of the machine, and note its value."""
         self._clock = clock
         counters = (folder / name for folder in _memory_cgroups() for name in ("memory.events", "memory.oom_control"))
-        self._counter = next((path for path in counters if "oom_kill" in _numbers_in(path)), VMSTAT)
-        self._count = _numbers_in(self._counter).get("oom_kill", 0)
+        self._counter = next((path for path in counters if "oom_kill" in numbers_in(path)), VMSTAT)
+        self._count = numbers_in(self._counter).get("oom_kill", 0)
         self._counted_s = clock.monotonic()
         self._unexplained_s = deque[float](maxlen=VICTIMS_MAX)  # when each kill was seen
         self._victims = deque[str](maxlen=VICTIMS_MAX)
@@ -153,7 +153,7 @@ class OomKills:
     def _count_kills(self) -> None:
         """Note the out-of-memory kills since the last reading, and forget those too old to explain a worker's death."""
         now_s = self._clock.monotonic()
-        count = _numbers_in(self._counter).get("oom_kill", self._count)
+        count = numbers_in(self._counter).get("oom_kill", self._count)
         self._unexplained_s += [now_s] * min(count - self._count, VICTIMS_MAX)
         self._count = count
         self._counted_s = now_s

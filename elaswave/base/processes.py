@@ -21,11 +21,9 @@ _EXIT_STATUS_FIELD = 49  # field 52 in proc_pid_stat(5)
 
 def _stat(pid: int) -> list[str] | None:
     """Return the fields of /proc/PID/stat from the third (state) on, or None when there is no such process."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
-        return None
-    return text.rpartition(")")[2].split()  # the second field is the name in parentheses, which may have spaces
+    text = kernel_text(Path(f"/proc/{pid}/stat"))
+    # the second field is the name in parentheses, which may have spaces
+    return None if text is None else text.rpartition(")")[2].split()
 
 
 def is_stopped(pid: int) -> bool:

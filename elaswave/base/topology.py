@@ -3,6 +3,8 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from elaswave.base.grouping import grouped
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ViewMember:
@@ -121,11 +123,8 @@ def covered_by_snapshots(leaving: Sequence[str], holders_by_shard: Iterable[Coll
     `holders_by_shard` has the ids of the workers that hold each shard, or a snapshot of it. Workers are considered in
     the order of `leaving`.
     """
-    shards_by_worker: dict[str, list[set[str]]] = {}
     # All holders of a shard share one set, so each removal shows for the others.
-    for remaining in map(set, holders_by_shard):
-        for worker in remaining:
-            shards_by_worker.setdefault(worker, []).append(remaining)
+    shards_by_worker = grouped((worker, remaining) for remaining in map(set, holders_by_shard) for worker in remaining)
     chosen = []
     for worker in leaving:
         shards = shards_by_worker.get(worker, [])

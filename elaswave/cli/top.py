@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 
 from rich.console import Console, Group
 from rich.live import Live
@@ -46,11 +47,8 @@ def run(argv: Sequence[str]) -> int:
         out.print(display(NON_TERMINAL_HEIGHT))
     else:
         pause = threading.Event()
-        with Live(console=out, screen=True, auto_refresh=False) as live:
-            try:
-                while not pause.wait(REFRESH_S):
-                    live_run.observe_all(follower.poll())
-                    live.update(display(out.height), refresh=True)
-            except KeyboardInterrupt:
-                pass
+        with Live(console=out, screen=True, auto_refresh=False) as live, suppress(KeyboardInterrupt):
+            while not pause.wait(REFRESH_S):
+                live_run.observe_all(follower.poll())
+                live.update(display(out.height), refresh=True)
     return int(live_run.status(over=is_over(live_run)).is_bad)

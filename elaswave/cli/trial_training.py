@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
+from elaswave.base.grouping import grouped
 from elaswave.launch.worker.trial import Measurement
 from elaswave.launch.worker.trial_course import STEPS
 from elaswave.launch.worker.trial_observers import Observation, Subject
@@ -46,10 +47,8 @@ def training_of(
     counted = [entry for entry in lasting if not entry.is_elastic] or lasting
     if not counted:
         return None
-    by_step = defaultdict[int, list[Measurement]](list)
-    for entry in counted:
-        by_step[entry.step].append(entry)
-    steps = {step: entries for step, entries in sorted(by_step.items()) if len(entries) == len(by_step[1])}
+    by_step = grouped((entry.step, entry) for entry in counted)
+    steps = {step: entries for step, entries in sorted(by_step.items()) if len(entries) == len(by_step.get(1, ()))}
     has_no_seed = max(entry.seed for entry in counted) >= 1 << 32  # torch's own random seeds have 64 bits
     observed = _with_steps(observations, counted)
     first_rank = min((entry.rank for entry in observed), default=0)
@@ -100,9 +99,7 @@ def _with_steps(observations: Sequence[Observation], counted: Sequence[Measureme
 
     A loss that is given to `backward` belongs to the next step of the optimizer.
     """
-    by_series = defaultdict[tuple[int, int], list[Measurement]](list)
-    for entry in counted:
-        by_series[entry.pid, entry.series].append(entry)
+    by_series = grouped(((entry.pid, entry.series), entry) for entry in counted)
     step_times = dict[int, list[float]]()  # by process, of its busiest optimizer
     for entries in sorted(by_series.values(), key=len):
         last = entries[-1]
@@ -134,9 +131,7 @@ def _plans(observations: Sequence[Observation]) -> dict[str, list[float]]:
 
 def _series_by_name(observations: Sequence[Observation]) -> dict[str, Series]:
     """Group observations by name, and combine them into one value for each of the compared steps."""
-    groups = defaultdict[tuple[str, int], list[Observation]](list)
-    for entry in observations:
-        groups[entry.name, entry.step or 0].append(entry)
+    groups = grouped(((entry.name, entry.step or 0), entry) for entry in observations)
     series = defaultdict[str, dict[int, float]](dict)
     for (name, step), entries in sorted(groups.items()):
         if step <= STEPS:

@@ -4,12 +4,13 @@ No worker waits for the parts of the others, so none can tell alone, and a listi
 travel with those of each step. They tell a state and not an event, so a step that is repeated decides again.
 """
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
 from elaswave.base.formatting import counted
+from elaswave.base.grouping import grouped
 
 
 class PartState(StrEnum):
@@ -76,9 +77,7 @@ def decide(rows: Sequence[Sequence[Any]]) -> Fates:
     saved_steps = {report.saved_step for report in reports}
     saved_step = max(saved_steps)
     is_writing = any(report.is_writing for report in reports)
-    by_step = defaultdict[int, list[PartReport]](list)
-    for part in (PartReport(*part) for report in reports for part in report.parts):
-        by_step[part.step].append(part)
+    by_step = grouped((part.step, part) for part in (PartReport(*part) for report in reports for part in report.parts))
     open_steps = set[int]()
     ready = {}
     failed = {}

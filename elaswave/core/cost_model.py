@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median, median_low
 
+from elaswave.base.grouping import grouped
 from elaswave.core.profile import Profile
 
 PASS_KINDS = "F", "I", "W"  # passes through a layer: forward, backward for its inputs, backward for its weights
@@ -117,9 +118,7 @@ def _update_suspicions(
     A new layer's expected time is that of the faster half of the members: if two members share it and one is slow,
     their mean would make neither stand out.
     """
-    now: dict[Pass, list[float]] = {}
-    for _, key, seconds, work in rows:
-        now.setdefault(key, []).append(seconds / work)
+    now = grouped((key, seconds / work) for _, key, seconds, work in rows)
     expected = {key: median(paces[key]) if key in paces else median_low(measured) for key, measured in now.items()}
     took = dict[str, float]()
     usual = dict[str, float]()

@@ -11,6 +11,7 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 from pydantic import BaseModel, ConfigDict, Field, Strict, ValidationError, create_model
 from pydantic_core import from_json
 
+from elaswave.base.grouping import grouped
 from elaswave.errors import ConfigError
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
@@ -145,9 +146,7 @@ class RunRecord:
     @cached_property
     def views(self) -> Mapping[int, Sequence[Event]]:
         """The events that have published each view, by its epoch in ascending order."""
-        by_epoch: dict[int, list[Event]] = {}
-        for event in self.all(Kind.VIEW):
-            by_epoch.setdefault(event["epoch"], []).append(event)
+        by_epoch = grouped((event["epoch"], event) for event in self.all(Kind.VIEW))
         return dict(sorted(by_epoch.items()))
 
     @cached_property
@@ -180,11 +179,7 @@ class RunRecord:
 
     @cached_property
     def _by_kind(self) -> Mapping[str, Sequence[Event]]:
-        by_kind: dict[str, list[Event]] = {}
-        for events in self.files.values():
-            for event in events:
-                by_kind.setdefault(event["kind"], []).append(event)
-        return by_kind
+        return grouped((event["kind"], event) for events in self.files.values() for event in events)
 
 
 def read_record(folder: Path) -> RunRecord:

@@ -11,6 +11,7 @@ import math
 from collections.abc import Container, Sequence
 from itertools import pairwise
 
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import SINGLE_LAYER, Profile
@@ -96,9 +97,7 @@ def _depth(config: Config, system: str) -> int:
 
 def _by_replica(view: View, depth: int) -> list[tuple[int, ...]]:
     """Return the indices of the surviving members, grouped by replica. A replica without survivors is omitted."""
-    replicas: dict[int, list[int]] = {}
-    for index, member in enumerate(view.members):
-        replicas.setdefault(member.rank // depth, []).append(index)
+    replicas = grouped((member.rank // depth, index) for index, member in enumerate(view.members))
     return [tuple(members) for members in replicas.values()]
 
 

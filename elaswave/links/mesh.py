@@ -12,6 +12,7 @@ import os
 import select
 import socket
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -545,10 +546,8 @@ class Mesh:
             return
         self._links_by_fd.pop(link.fd, None)
         self._remove_from_connecting(link)
-        try:
+        with suppress(OSError):
             self._epoll.unregister(link.fd)
-        except OSError:
-            pass
         if self.links.get(link.peer) is link:
             del self.links[link.peer]
         link.close()

@@ -1,9 +1,10 @@
 """Describes how the work of a step is shared out, in the same words while a job runs and in its report."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
-from elaswave.base.formatting import min_to_max, numbered
+from elaswave.base.formatting import min_to_max, numbered, ranges_text
+from elaswave.base.grouping import grouped
 
 COUNTS_SHOWN_MAX = 4  # a stage with more workers is shown by its smallest and largest share
 
@@ -19,16 +20,8 @@ class Share(NamedTuple):
 
 def by_stage(shares: Sequence[Share]) -> list[list[Share]]:
     """Group the workers by stage; a job without stages has a single group."""
-    stages: dict[int, list[Share]] = {}
-    for share in shares:
-        if share.stage is not None:
-            stages.setdefault(share.stage, []).append(share)
+    stages = grouped((share.stage, share) for share in shares if share.stage is not None)
     return [stages[stage] for stage in sorted(stages)] or [list(shares)]
-
-
-def ranges_text(layers: Iterable[tuple[int, int]]) -> str:
-    """Format half-open ranges of layers with their first and last numbers, as in `0-4, 7-8`."""
-    return ", ".join(min_to_max((start, stop - 1)) for start, stop in layers)
 
 
 def layers_text(shares: Sequence[Share]) -> str:

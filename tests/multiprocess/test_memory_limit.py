@@ -78,7 +78,7 @@ def wait_until(job: ToyJob, condition) -> None:
 
 
 def kills_in(cgroup: Path) -> int:
-    return sum(host_memory._numbers_in(cgroup / name).get("oom_kill", 0) for name in COUNTERS)
+    return sum(host_memory.numbers_in(cgroup / name).get("oom_kill", 0) for name in COUNTERS)
 
 
 def events_of(job: ToyJob) -> str:

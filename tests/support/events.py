@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from elaswave.run.monitor.summary import RunReport, json_parts
+
 START_T = 1_700_000_000.0
 NO_PIDS = 1 << 22  # from here on no process has such a number: whoever sends it a signal hits nobody
 STEP_S = 0.1
@@ -177,6 +179,11 @@ class MadeUpRun:
             cause = "start" if rank == kill.rank else "join"
             told = {"lost": [], "lowest_rank": min(self.holders), "cause": cause, "phases_s": {}, "plan": "even"}
             self.emit("recovery", rank, epoch=self.epoch, step=step - 1, memory=rank, **told)
+
+
+def as_json(report: RunReport) -> dict[str, Any]:
+    """The content of `report.json`."""
+    return json.loads("".join(json_parts(report)))
 
 
 def write_run(folder: Path, events: Iterable[Mapping[str, Any]], config: Mapping[str, Any] | None = None) -> Path:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from support.events import as_json
 from support.messages import MESSAGES
 
 from elaswave.config import load
@@ -32,7 +33,7 @@ from elaswave.links.reports import read_row
 from elaswave.run.monitor.live_server import RunPages
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 from elaswave.run.run_folder import CONFIG_FILE, EVENTS_FOLDER, known_before_start, of_torchrun
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, check_manifest, read_manifest

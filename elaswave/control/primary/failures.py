@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import View, ViewMember, absent_from
 from elaswave.control.detector import AWAITED_S, Standing, Timeouts
 from elaswave.control.primary.actions import RecordEvent
@@ -253,10 +254,11 @@ class WaitGraph:
         The waits must have overlapped: in a tree, a worker first waits for its child, and then the child for it.
         """
         self._waits = {pair: wait for pair, wait in self._waits.items() if now - wait.last_at < AWAITED_S}
-        graph: dict[str, list[str]] = {}
-        for (waiter, awaited), wait in self._waits.items():
-            if now >= wait.first_at + (CONFIRMATION_FACTOR - 1) * wait.first_report.waited_s:
-                graph.setdefault(waiter, []).append(awaited)
+        graph = grouped(
+            (waiter, awaited)
+            for (waiter, awaited), wait in self._waits.items()
+            if now >= wait.first_at + (CONFIRMATION_FACTOR - 1) * wait.first_report.waited_s
+        )
         try:
             TopologicalSorter(graph).prepare()
         except CycleError as error:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from elaswave.base.formatting import counted
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
 from elaswave.control.primary.succession import Succession, succession_after
@@ -339,10 +340,7 @@ def assign_ranks(
         if worker.replaces and worker.replaces in rank_of_lost:
             ranks[worker.worker_id] = rank_of_lost.pop(worker.replaces)
     taken = set(ranks.values())
-    free_by_node: dict[str, list[int]] = {}
-    for vacancy in free:
-        if vacancy.rank not in taken:
-            free_by_node.setdefault(vacancy.node_id, []).append(vacancy.rank)
+    free_by_node = grouped((vacancy.node_id, vacancy.rank) for vacancy in free if vacancy.rank not in taken)
     for node, worker in joiners:
         if worker.worker_id not in ranks and (of_its_node := free_by_node.get(node.entry.node_id)):
             ranks[worker.worker_id] = of_its_node.pop(0)

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Protocol
 
 from elaswave.base import device
+from elaswave.base.grouping import grouped
 from elaswave.core.member import Member
 from elaswave.core.recheck import schedule
 from elaswave.core.recheck.entry import are_checks_on, bar_device
@@ -268,9 +269,10 @@ class Referee:
             testimony = self._testify(evidence, may_have_other_causes=may_have_other_causes)
             own_row = [evidence.team, asdict(testimony)]
         # A team is the workers that compute one batch together; a testimony is one worker's digests of the batch.
-        teams = dict[str, list[Testimony]]()
-        for team, facts in filter(None, workers.gather("testifies", own_row)):
-            teams.setdefault(team or facts["worker_id"], []).append(Testimony(**facts))
+        teams = grouped(
+            (team or facts["worker_id"], Testimony(**facts))
+            for team, facts in filter(None, workers.gather("testifies", own_row))
+        )
         if not teams:
             return None
         reference = reference_of([team[0] for team in teams.values()])

@@ -190,8 +190,7 @@ def _report_speed_change(
     member: Member, present: Plan, worker_id: str, slowdown: float | None, new_plan: Plan | None
 ) -> None:
     """Emit the event that a worker became slow or ceased to be, with the effect on its share of the work."""
-    assert member.view is not None
-    rank = member.view.rank_of(worker_id)
+    rank = member.entered_view.rank_of(worker_id)
     if rank is None:
         return
     # Both lists get the worker's figure in the present plan, and then in the new one.

@@ -11,6 +11,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from elaswave.base.formatting import counted, size
+from elaswave.base.grouping import grouped
 from elaswave.config import Numerics
 from elaswave.engines.sharded.memory import ModelSize, device_bytes, host_bytes, least_device_bytes
 from elaswave.errors import with_remedy
@@ -118,10 +119,11 @@ def judge_hosts(
 def _shortage(model: ModelSize, shards: int, hosts: Sequence[Host], routes: Routes) -> str:
     """Describe the first container or machine that is too small; empty if there is none."""
     remote_copies = Counter(holder for owner, holder in routes if hosts[owner].node != hosts[holder].node)
-    needs = dict[tuple[str, str], list[float]]()
-    for rank, host in enumerate(hosts):
-        for place in host.limits():
-            needs.setdefault(place, []).append(host_bytes(model, shards, remote_copies[rank], is_pinned=host.is_pinned))
+    needs = grouped(
+        (place, host_bytes(model, shards, remote_copies[rank], is_pinned=host.is_pinned))
+        for rank, host in enumerate(hosts)
+        for place in host.limits()
+    )
     for rank, host in enumerate(hosts):
         for place, limit in host.limits().items():
             if (needed := sum(needs[place])) > limit:

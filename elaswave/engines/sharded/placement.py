@@ -7,6 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from elaswave.base.grouping import grouped
 from elaswave.engines.sharded.copy_routes import copy_routes
 from elaswave.engines.sharded.grid import ALL, Grid, fit_grid, have_partners
 from elaswave.engines.sharded.parts import SnapshotPart
@@ -77,7 +78,8 @@ class Placement(SnapshotPart):
         workers = self._loop.workers
         grid = engine.grid
         routes = copy_routes(workers.domains_of(workers.ids), self._shards.copies, grid)
-        by_part: dict[int, list[str]] = {}
-        for owner, holder in (*((rank, rank) for rank in range(grid.size)), *routes):
-            by_part.setdefault(grid.part_of(owner), []).append(workers.ids[holder])
+        by_part = grouped(
+            (grid.part_of(owner), workers.ids[holder])
+            for owner, holder in (*((rank, rank) for rank in range(grid.size)), *routes)
+        )
         return [*by_part.values()]

@@ -6,12 +6,14 @@ fork has them for itself.
 
 from pathlib import Path
 
+from elaswave.base.host_memory import numbers_in
+
 _PROC = Path("/proc/self")
 
 
 def now_bytes() -> int:
     """Return the current memory of this process, without pages of files, such as the text of libraries."""
-    return _values("status")["RssAnon"] + _values("smaps_rollup")["Pss_Shmem"]
+    return numbers_in(_PROC / "status")["RssAnon"] + numbers_in(_PROC / "smaps_rollup")["Pss_Shmem"]
 
 
 def forget_peak() -> None:
@@ -21,11 +23,5 @@ def forget_peak() -> None:
 
 def peak_bytes() -> int:
     """Return the peak of `now_bytes` since `forget_peak`. Memory that was freed since then counts as unshared."""
-    status = _values("status")
+    status = numbers_in(_PROC / "status")
     return now_bytes() + max(0, status["VmHWM"] - status["VmRSS"])
-
-
-def _values(name: str) -> dict[str, int]:
-    """Return the sizes that the file /proc/self/`name` lists in kB, in bytes by field."""
-    lines = [line.split() for line in (_PROC / name).read_text().splitlines()]
-    return {words[0].rstrip(":"): int(words[1]) << 10 for words in lines if len(words) == 3 and words[2] == "kB"}

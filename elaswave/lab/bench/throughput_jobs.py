@@ -15,6 +15,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from elaswave.base.grouping import grouped
 from elaswave.config import Config, Schedule, from_mapping, load_command
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.governor import Governor
@@ -157,10 +158,7 @@ def settled_step_s(commits: Sequence[LoggedCommit], since: float, workers: int, 
 
     Only steps that exactly `workers` workers committed count, and the phase's first `SETTLING_STEPS` are skipped.
     """
-    by_step: dict[int, list[float]] = {}
-    for commit in commits:
-        if commit.t > since:
-            by_step.setdefault(commit.step, []).append(commit.t)
+    by_step = grouped((commit.step, commit.t) for commit in commits if commit.t > since)
     ends = [max(times) for times in by_step.values() if len(times) == workers][SETTLING_STEPS[phase] - 1 :]
     if len(ends) <= TIMED_STEPS:
         return None

@@ -6,6 +6,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from elaswave.base.host_memory import numbers_in
+
 EDGE_SHARE = 0.2  # part of a process's life, at its beginning and at its end, that are compared
 OFTEN = 0.9
 """The quantile of the samples at which files and threads are counted: there are fewer for a moment whenever a worker
@@ -23,14 +25,14 @@ def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | N
     The time `t`, its `role` and the job's number of `recoveries` so far only label the sample.
     """
     folder = Path("/proc") / str(pid)
+    status = numbers_in(folder / "status")
     try:
-        status = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())
-        anonymous, shared = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "RssShmem"))
-        counts = {"files": len(os.listdir(folder / "fd")), "threads": int(status["Threads"])}
+        memory = {"memory_bytes": status["RssAnon"], "shared_bytes": status["RssShmem"]}
+        counts = {"files": len(os.listdir(folder / "fd")), "threads": status["Threads"]}
     except (OSError, KeyError):  # a process that is ending has no memory any more
         return None
     identity = {"t": t, "pid": pid, "role": role, "recoveries": recoveries}
-    return {**identity, "memory_bytes": anonymous, "shared_bytes": shared, **counts}
+    return {**identity, **memory, **counts}
 
 
 def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | None:

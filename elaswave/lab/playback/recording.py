@@ -22,6 +22,7 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave
+from elaswave.base.grouping import grouped
 from elaswave.lab.playback import recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.llama import COMPUTED_IN, Llama
@@ -65,9 +66,9 @@ def _shard(model: Any, layout: Layout) -> None:
 
 def _clip(parameters: Sequence[nn.Parameter]) -> None:
     """Clip the gradients by their total norm, also when the experts lie on a mesh of their own."""
-    by_mesh = dict[object, list[Any]]()
-    for parameter in parameters:
-        by_mesh.setdefault(parameter.device_mesh if isinstance(parameter, DTensor) else None, []).append(parameter)
+    by_mesh: dict[object, list[Any]] = grouped(
+        (parameter.device_mesh if isinstance(parameter, DTensor) else None, parameter) for parameter in parameters
+    )
     if len(by_mesh) == 1:
         nn.utils.clip_grad_norm_(parameters, NORM_MAX)
         return

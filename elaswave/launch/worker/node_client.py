@@ -107,8 +107,6 @@ class NodeClientCore:
                 self.ready_spares = ready
             case msg.Turned(turn=turn, reason=reason):
                 self.stop_error = msg.ERRORS[turn](reason)
-            case _:
-                pass
 
     def _on_new_view(self, view: View) -> None:
         """Take a view and this worker's rank in it, and call `on_view`, unless a view as new is known already."""

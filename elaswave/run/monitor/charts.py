@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 
 from elaswave.base.formatting import duration, percent
+from elaswave.base.grouping import grouped
 from elaswave.run.events import Phase, phase_title
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
@@ -206,9 +207,7 @@ def throughput_chart(report: RunReport) -> Markup:
 
 def fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
     """Draw the faults in a chart over steps: one mark for all faults of a step, named where there is room."""
-    by_step: dict[int, list[MeasuredRecovery]] = {}
-    for recovery in recoveries:
-        by_step.setdefault(recovery.step + 1, []).append(recovery)
+    by_step = grouped((recovery.step + 1, recovery) for recovery in recoveries)
     marks = []
     used_until_x = x.start
     # The last entry is no fault: it ends the room for the last label.

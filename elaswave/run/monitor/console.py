@@ -123,8 +123,8 @@ class Console:
     def _show_event(self, event: RawEvent) -> None:
         """Update the run's state with an event, and print its line and those of the recoveries that it completes."""
         line = self.run.observe(event)
-        is_in_display = self._live is not None and line is not None and line.is_progress
-        if line is not None and line.tone is not Tone.DETAIL and not is_in_display:
+        # The live display has the progress already.
+        if line is not None and line.tone is not Tone.DETAIL and not (line.is_progress and self._live is not None):
             self._print_line(line)
         for recovery in self.run.measure(event):
             self._print_line(Line(t=self.run.newest_event_t, text=recovered_line(recovery), tone=Tone.GOOD))

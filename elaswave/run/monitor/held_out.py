@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from elaswave.base.grouping import grouped
 from elaswave.run.event_fields import HeldOut
 
 
@@ -27,10 +28,7 @@ def held_out_line(result: HeldOut) -> str:
 
 def by_set(results: Sequence[HeldOut]) -> dict[str, list[HeldOut]]:
     """Group evaluation results by the name of their held-out set."""
-    series: dict[str, list[HeldOut]] = {}
-    for result in results:
-        series.setdefault(result.name, []).append(result)
-    return series
+    return grouped((result.name, result) for result in results)
 
 
 def held_out_summary(series: Sequence[HeldOut]) -> str:

@@ -12,6 +12,7 @@ from functools import cached_property, partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.grouping import grouped
 from elaswave.run import event_fields
 from elaswave.run.event_fields import (
     ClocksApplied,
@@ -106,6 +107,12 @@ class History:
     def setting(self, section: str, key: str) -> Any:
         return as_mapping(self.config.get(section)).get(key)
 
+    @property
+    def first_size(self) -> int:
+        """The number of workers with which the job began; without views, the number of ranks that had a worker."""
+        sizes = (len(view.members) for view in self.views if view.members and not view.paused)
+        return next(sizes, len({member.rank for member in self.members}))
+
     def view_at(self, epoch: int) -> ViewChange | None:
         return self._views_by_epoch.get(epoch)
 
@@ -119,6 +126,10 @@ class History:
     def first_epochs(self) -> Mapping[str, int]:
         """The number of each worker's first view, by worker id."""
         return {worker_id: view.epoch for view in reversed(self.views) for worker_id in view.worker_ids()}
+
+    @cached_property
+    def commits_by_worker(self) -> Mapping[str, Sequence[Commit]]:
+        return grouped((commit.worker_id, commit) for commit in self.commits)
 
     @cached_property
     def recovered_epochs(self) -> Sequence[int]:

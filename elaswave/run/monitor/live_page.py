@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from elaswave.base.formatting import counted, duration, percent, time_left
+from elaswave.base.formatting import counted, duration, percent, ranges_text, time_left
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.charts import LEGEND, fault_marks, mttr_chart
 from elaswave.run.monitor.live_run import LiveRun
@@ -11,7 +11,6 @@ from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Markup, document, el
 from elaswave.run.monitor.ranks import RankState
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.recovery_text import recovery_line
-from elaswave.run.shares import ranges_text
 
 REFRESH_MS = 1000
 HEIGHT = 208.0

@@ -111,7 +111,7 @@ def _headline(report: RunReport) -> str:
 def _lead(report: RunReport) -> str:
     """Return the paragraph below the headline: steps, workers, failures, the time to recover, and the comparison."""
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
-    first = f"{report.last_step:,} steps on {counted(_first_worker_count(report), 'worker')}. "
+    first = f"{report.last_step:,} steps on {counted(report.history.first_size, 'worker')}. "
     if not died:
         has_failed = report.status.is_bad or any(member.lost for member in report.history.members)
         return first.strip() if has_failed else first + "No worker failed."
@@ -405,7 +405,7 @@ def _reproduce(report: RunReport) -> Markup:
     history = report.history
     is_of_script = history.setting("model", "name") in (LOOP_MODEL_NAME, DEEPSPEED_MODEL_NAME)
     faults = " --faults faults.toml" if history.faults else ""
-    from_files = "" if is_of_script else f"elaswave launch run.toml --workers {_first_worker_count(report)}{faults}"
+    from_files = "" if is_of_script else f"elaswave launch run.toml --workers {report.history.first_size}{faults}"
     pieces = [el("pre", command)] if (command := history.command or from_files) else []
     if history.config and not is_of_script:  # a script has its own model, data and optimizer
         pieces.append(collapsible("run.toml", el("pre", config_toml(history.config))))
@@ -413,8 +413,3 @@ def _reproduce(report: RunReport) -> Markup:
         pieces.append(collapsible("faults.toml", el("pre", faults_toml(history.faults))))
     note = "The command that has started it." if history.command else "The same settings and the same faults."
     return section("Run it again", note, *pieces) if pieces else Markup("")
-
-
-def _first_worker_count(report: RunReport) -> int:
-    views = [len(view.members) for view in report.history.views if view.members]
-    return views[0] if views else len({member.rank for member in report.history.members})

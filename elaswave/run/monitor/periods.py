@@ -12,6 +12,7 @@ from itertools import groupby, zip_longest
 from statistics import median
 
 from elaswave.base.formatting import numbered
+from elaswave.base.grouping import grouped
 from elaswave.config.layers import Planner
 from elaswave.run.event_fields import Commit, Recovered, Replanned, Slow
 from elaswave.run.event_reading import as_integer
@@ -99,16 +100,13 @@ class _Setup:
 def throughput_of(history: History, rates: Sequence[Rate]) -> Throughput:
     """Return a run's rate in each period between two changes, overall, and while healthy; `rates` are its steps'."""
     periods = tuple(_periods(history, {rate.step: rate for rate in rates}))
-    first_size = next((len(view.members) for view in history.views if view.members and not view.paused), 0)
-    healthy_rate = _healthy_rate(periods, rates, first_size, _detection_steps(history)) if periods else None
+    healthy_rate = _healthy_rate(periods, rates, history.first_size, _detection_steps(history)) if periods else None
     return Throughput(periods=periods, rate=_overall_rate(periods), healthy_rate=healthy_rate)
 
 
 def _periods(history: History, rates: Mapping[int, Rate]) -> Iterator[Period]:
     """Yield the stretches of steps with the same workers, plan and stragglers, each with its rate and its causes."""
-    commits: dict[int, list[Commit]] = {}
-    for commit in history.commits:
-        commits.setdefault(commit.step, []).append(commit)
+    commits = grouped((commit.step, commit) for commit in history.commits)
     setups = _Setups(history)
     repeated_from = {event.to + 1 for event in history.went_back}
     is_simulated = any(clock.simulated for clock in history.clocks)
@@ -295,7 +293,7 @@ def _healthy_rate(
 ) -> float | None:
     """Return the rate with as many workers as at the start and nothing slowed down, or None if no step shows it.
 
-    It is the baseline for the other periods. `first_size` is the number of workers before any failure, 0 if unknown.
+    It is the baseline for the other periods. `first_size` is the number of workers before any failure.
     A straggler may slow the job for `detection_steps` before it is found.
     """
     size = max(first_size, len(periods[0].shares))

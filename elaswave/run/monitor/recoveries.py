@@ -7,6 +7,7 @@ from itertools import chain, pairwise
 from statistics import median
 from typing import NamedTuple
 
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.run.event_fields import Commit, Recovered, Span
@@ -20,7 +21,6 @@ MINORITY_LEASES = 7.5  # a minority waits this much longer before it continues
 HARMLESS_FAULTS = frozenset(("slow", "hog", "hold", "flip", "wrong", "reset", "clock", "term"))
 """Kinds of faults that end no process. If a worker is lost later on, as for a long `hold`, its node tells when."""
 _NEVER = float("inf")
-Commits = Mapping[str, Sequence[Commit]]  # by worker
 Phases = Mapping[str, Sequence[Span]]  # by worker
 
 
@@ -93,7 +93,6 @@ class _Failure(NamedTuple):
 
 def changes(history: History) -> tuple[PlannedChange, ...]:
     """Return the planned changes of membership: those after the first view in which no worker was lost."""
-    commits_of = _by_worker(history.commits)
     result = []
     for epoch, group in sorted(_entries_by_epoch(history.recovered).items())[1:]:
         if any(recovered.lost for recovered in group):
@@ -107,7 +106,7 @@ def changes(history: History) -> tuple[PlannedChange, ...]:
                 step=max(report.step for report in members),
                 cause=(view.reason if view else "") or members[0].cause,
                 members=len(view.members) if view else len(group),
-                stall_s=_stall_s(history, members, commits_of),
+                stall_s=_stall_s(history, members),
                 bytes_moved=sum(report.bytes_moved for report in group),
                 plan=next((report.plan for report in members if report.plan), ""),
             )
@@ -117,7 +116,6 @@ def changes(history: History) -> tuple[PlannedChange, ...]:
 
 def healings(history: History) -> tuple[Healing, ...]:
     """Return the repairs of corrupted state, which are further recoveries within a view."""
-    commits_of = _by_worker(history.commits)
     result = []
     # A view's first recovery only enters that view.
     repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
@@ -134,7 +132,7 @@ def healings(history: History) -> tuple[Healing, ...]:
                 step=group[0].step,
                 cause=group[0].cause,
                 found=tuple(sorted({f"rank {note.rank}: {note.text}" for note in notes})),
-                stall_s=_stall_s(history, group, commits_of),
+                stall_s=_stall_s(history, group),
                 recomputed=sum(report.recomputed for report in group),
                 recomputed_share=max(report.recomputed_share for report in group),
                 bytes_moved=sum(report.bytes_moved for report in group),
@@ -143,14 +141,14 @@ def healings(history: History) -> tuple[Healing, ...]:
     return tuple(result)
 
 
-def _stall_s(history: History, members: Sequence[Recovered], commits_of: Commits) -> float | None:
+def _stall_s(history: History, members: Sequence[Recovered]) -> float | None:
     """Return the longest interruption of one of these members, in seconds; None if it is unknown.
 
     That is the time between the member's commits around the recovery, minus a healthy step.
     """
     gaps = []
     for report in members:
-        commits = commits_of.get(report.worker_id, ())
+        commits = history.commits_by_worker.get(report.worker_id, ())
         index = bisect_right(commits, report.t, key=lambda commit: commit.t)
         step_s = _healthy_step_s(history, commits, report.t)
         if 0 < index < len(commits) and step_s is not None:
@@ -184,13 +182,6 @@ def _rounds_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[list[Reco
     return groups
 
 
-def _by_worker(commits: Iterable[Commit]) -> dict[str, list[Commit]]:
-    by_worker: dict[str, list[Commit]] = {}
-    for commit in commits:
-        by_worker.setdefault(commit.worker_id, []).append(commit)
-    return by_worker
-
-
 def _healthy_step_s(history: History, commits: Sequence[Commit], before_t: float) -> float | None:
     """Return the median duration of a worker's last healthy steps before a time.
 
@@ -216,20 +207,14 @@ def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
     }
     if not groups:
         return ()
-    commits_of = _by_worker(history.commits)
-    phases_of: dict[str, list[Span]] = {}
-    for span in history.spans:
-        if span.name in PHASES:
-            phases_of.setdefault(span.worker_id, []).append(span)
-    return tuple(_recovery(history, epoch, group, commits_of, phases_of) for epoch, group in sorted(groups.items()))
+    phases_of = grouped((span.worker_id, span) for span in history.spans if span.name in PHASES)
+    return tuple(_recovery(history, epoch, group, phases_of) for epoch, group in sorted(groups.items()))
 
 
-def _recovery(
-    history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
-) -> MeasuredRecovery:
+def _recovery(history: History, epoch: int, group: Sequence[Recovered], phases_of: Phases) -> MeasuredRecovery:
     """Measure the recovery into view `epoch`, from the fault to the next commit of its slowest survivor.
 
-    `group` has the event with which each worker entered the view. Commits and phases are by worker id.
+    `group` has the event with which each worker entered the view. Phases are by worker id.
     """
     lost = _lost_workers(history, epoch)
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
@@ -240,20 +225,21 @@ def _recovery(
     fault_t, source, _ = min(failures) if failures else _first_phase(survivors, phases)
     cause = ", ".join(sorted({failure.cause for failure in failures} - {""}))
     next_t = {
-        report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in group
+        report.worker_id: _next_commit_t(history.commits_by_worker.get(report.worker_id, ()), report, fault_t)
+        for report in group
     }
     # A worker that died before its next commit can't be the slowest. Nor can a new one, which may still catch up
     # while the others train, unless no other is left.
     alive = [
         report for report in group if next_t[report.worker_id] < _NEVER or report.worker_id not in history.dead_workers
     ]
-    trained = [report for report in alive if _has_trained(commits_of.get(report.worker_id, ()), report)]
+    trained = [report for report in alive if _has_trained(history.commits_by_worker.get(report.worker_id, ()), report)]
     slowest = max(trained or alive or survivors, key=lambda report: next_t[report.worker_id])
     end_t = next_t[slowest.worker_id]
     committed_t = None if end_t == _NEVER else end_t
     phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
-    step_s = _healthy_step_s(history, commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
+    step_s = _healthy_step_s(history, history.commits_by_worker.get(slowest.worker_id, ()), fault_t or slowest.t)
     start = bisect_right(history.recovered, slowest.t, key=lambda report: report.t)
     stop = bisect_left(history.recovered, end_t, key=lambda report: report.t)
     later = [report.epoch for report in history.recovered[start:stop] if report.lost and report.epoch > epoch]

@@ -9,6 +9,7 @@ from itertools import chain, islice, pairwise
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.grouping import grouped
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.run.event_fields import Commit
 from elaswave.run.event_reading import as_mapping
@@ -97,9 +98,7 @@ def ledger(history: History) -> Ledger:
     """Account for every step of a run from its commits, to show which samples were trained, lost or counted twice."""
     size = history.setting("training", "micro_batch_size")
     expected = micro_batches_per_step(history.config)
-    groups: dict[int, list[Commit]] = {}
-    for commit in history.commits:
-        groups.setdefault(commit.step, []).append(commit)
+    groups = grouped((commit.step, commit) for commit in history.commits)
     numbers = range(min(groups), max(groups) + 1) if groups else range(0)
     folded = history.folded
     gaps = (number for number in numbers if number not in groups and not (folded and folded.has(number)))
@@ -216,9 +215,7 @@ def rates(steps: Sequence[CommittedStep]) -> tuple[Rate, ...]:
 
 def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
     """Return the median tokens per second in each view, without its first step, which bears the change's cost."""
-    by_epoch: dict[int, list[float]] = {}
-    for rate in measured:
-        by_epoch.setdefault(rate.epoch, []).append(rate.tokens_per_s)
+    by_epoch = grouped((rate.epoch, rate.tokens_per_s) for rate in measured)
     return {epoch: median(values[1:]) for epoch, values in by_epoch.items() if len(values) > 1}
 
 

@@ -12,6 +12,7 @@ from statistics import fmean, median
 from typing import Any
 
 from elaswave.base.formatting import duration, energy, for_json, percent, size
+from elaswave.base.grouping import grouped
 from elaswave.config import ENDLESS
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
@@ -88,10 +89,9 @@ class Device:
 def devices(history: History) -> tuple[Device, ...]:
     """Return the peak memory and mean utilization of each worker's accelerator, in order of rank."""
     last = {commit.worker_id: commit for commit in history.commits if commit.device}
-    percents = dict[str, list[int]]()
-    for commit in history.commits:
-        if commit.device_busy is not None:
-            percents.setdefault(commit.worker_id, []).append(commit.device_busy)
+    percents = grouped(
+        (commit.worker_id, commit.device_busy) for commit in history.commits if commit.device_busy is not None
+    )
     by_worker = [
         Device(
             rank=commit.rank,
@@ -331,11 +331,6 @@ def json_parts(report: RunReport, indent: int | None = None) -> Iterator[str]:
             separator = ", "
         yield "]"
     yield f"{end}\n"
-
-
-def as_json(report: RunReport) -> dict[str, Any]:
-    """Return the content of `report.json`; numbers that JSON does not have become null."""
-    return json.loads("".join(json_parts(report)))
 
 
 def _without_lists_of_steps(report: RunReport) -> dict[str, Any]:

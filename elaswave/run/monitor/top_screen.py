@@ -7,12 +7,11 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.base.formatting import duration, percent, size
+from elaswave.base.formatting import duration, percent, ranges_text, size
 from elaswave.run.monitor.console import GAP, STATE_STYLES, STYLES, headline
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.ranks import RankState
 from elaswave.run.monitor.recovery_text import recovery_line
-from elaswave.run.shares import ranges_text
 
 OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4

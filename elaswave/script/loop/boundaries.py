@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -417,10 +418,8 @@ class Boundaries:
         `is_early`: the script has left its loop before the last step.
         """
         member = self._member
-        try:
+        with suppress(Dismissed):  # the others have finished and left already
             self._until_agreed("has ended its training", self._save_last)
-        except Dismissed:
-            pass  # the others have finished and left already
         if self.lacks_ranks and self._workers.is_first and self._loop.kind.driver is not Driver.JOB_STEPS:
             worker_log.warning(ENDS_WITHOUT.format(ranks=", ".join(map(str, self._missing_ranks()))))
         if isinstance(member.client, NodeClient):
@@ -431,8 +430,7 @@ class Boundaries:
 
     def _missing_ranks(self) -> list[int]:
         """Return the ranks of the script's world that have no worker with the state, for messages."""
-        assert self._member.view is not None
-        present = {*map(self._member.view.rank_of, self._workers.ids)}
+        present = {*map(self._member.entered_view.rank_of, self._workers.ids)}
         return [rank for rank in range(self._loop.kind.world_size) if rank not in present]
 
     def _save_last(self, _: bool) -> bool:

@@ -4,7 +4,6 @@ An agreement is a numbered barrier. A member that has passed one tells this to m
 its end, so nothing that was agreed is ever rolled back.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Any, TypeVar
 
 import torch
 
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import View, failure_domains
 from elaswave.core.collective_backend import CollectiveBackend, gather_json
 from elaswave.core.member import Member
@@ -106,8 +106,7 @@ class ActiveWorkers:
 
     def domains_of(self, worker_ids: Sequence[str]) -> tuple[str, ...]:
         """Return the failure domain of each of these workers."""
-        view = self._member.view
-        assert view is not None
+        view = self._member.entered_view
         domains = dict(zip(view.worker_ids(), failure_domains(view.members), strict=True))
         return tuple(domains.get(worker_id, worker_id) for worker_id in worker_ids)
 
@@ -175,9 +174,10 @@ class ActiveWorkers:
                 raise Differs(f"{own_activity}, but the others {of_oldest.pop()}. {DIFFERS}")
             self.group.barrier()  # until those that differ are gone
         view = self._member.view
-        ranks = defaultdict[str, list[str]](list)
-        for worker_id, activity in zip(self.ids, activities, strict=True):
-            ranks[activity].append(str(view.rank_of(worker_id) if view else "?"))
+        ranks = grouped(
+            (activity, str(view.rank_of(worker_id) if view else "?"))
+            for worker_id, activity in zip(self.ids, activities, strict=True)
+        )
         who_does_what = ", but ".join(f"rank {', '.join(who)} {activity}" for activity, who in sorted(ranks.items()))
         return LaunchError(f"{who_does_what}: every worker must do the same, so {_remedy_for(ranks)}")
 

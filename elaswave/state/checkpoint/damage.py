@@ -3,11 +3,11 @@
 import io
 import json
 import zipfile
-from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
 from typing import IO
 
+from elaswave.base.grouping import grouped
 from elaswave.base.log import log
 from elaswave.config import LOOP_MODEL_NAME
 from elaswave.state.checkpoint import folders, remote
@@ -71,10 +71,7 @@ def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
     metadata = reader_of(folder).read_metadata()
     if why := why_incomplete(metadata):
         raise ValueError(why)
-    spans = defaultdict[str, list[tuple[int, int]]](list)
-    for piece in metadata.storage_data.values():
-        spans[piece.relative_path].append((piece.offset, piece.length))
-    return spans
+    return grouped((piece.relative_path, (piece.offset, piece.length)) for piece in metadata.storage_data.values())
 
 
 def _check_file(path: Path) -> None:

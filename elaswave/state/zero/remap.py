@@ -15,6 +15,7 @@ from typing import NamedTuple, Self
 
 import torch
 
+from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range, count
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
@@ -209,10 +210,8 @@ class Remap:
         `role` names the field of a transfer that has the peer. Large ranges travel alone, and a peer's small ones
         together.
         """
-        by_peer: dict[int, list[Transfer]] = {}
         ranks = {worker_id: rank for rank, worker_id in enumerate(self._group.members)}
-        for transfer in transfers:
-            by_peer.setdefault(ranks[getattr(transfer, role)], []).append(transfer)
+        by_peer = grouped((ranks[getattr(transfer, role)], transfer) for transfer in transfers)
         messages = []
         for peer, of_peer in by_peer.items():
             small = [transfer for transfer in of_peer if _size([transfer]) < MESSAGE_ELEMENTS]

@@ -13,7 +13,8 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU
-from elaswave.base.ranges import Range, Ranges, join
+from elaswave.base.grouping import grouped
+from elaswave.base.ranges import Ranges, join
 from elaswave.base.tensor_blocks import SCALES_PREFIX, Scalars
 from elaswave.errors import ConfigError, NotElastic
 
@@ -104,9 +105,9 @@ def make_groups(
     """
     if parameters and set(numbers) == {None}:
         raise ConfigError("groups", None, "no parameter is trained; put at least one into a group")
-    spans: dict[int | None, list[Range]] = {}
-    for parameter, number in zip(parameters, numbers, strict=True):
-        spans.setdefault(number, []).append((parameter.start, parameter.stop))
+    spans = grouped(
+        (number, (parameter.start, parameter.stop)) for parameter, number in zip(parameters, numbers, strict=True)
+    )
     return Groups(
         options=tuple(options),
         spans=tuple(join(spans.get(number, ())) for number in range(len(options))),

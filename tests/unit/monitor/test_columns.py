@@ -6,11 +6,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.events import CONFIG, MadeUpRun
+from support.events import CONFIG, MadeUpRun, as_json
 
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 
 ROOT = Path(__file__).parents[3]
 SHOW = """

@@ -3,13 +3,13 @@
 import io
 
 from rich.console import Console
-from support.events import CONFIG, START_T, MadeUpRun
+from support.events import CONFIG, START_T, MadeUpRun, as_json
 
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.prometheus import metrics_text
-from elaswave.run.monitor.summary import as_json, backends_text, build_report, devices_text
+from elaswave.run.monitor.summary import backends_text, build_report, devices_text
 from elaswave.run.monitor.top_screen import screen
 
 

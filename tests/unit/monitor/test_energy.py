@@ -1,11 +1,11 @@
 """Energy of a run: summed over workers and steps, beside nominal clocks, and named for what it is."""
 
 import pytest
-from support.events import CONFIG, MadeUpRun
+from support.events import CONFIG, MadeUpRun, as_json
 
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, build_report, energy_of, energy_text
+from elaswave.run.monitor.summary import build_report, energy_of, energy_text
 
 
 def told(simulated: bool, asked_mhz: int = 900):

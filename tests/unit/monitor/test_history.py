@@ -4,13 +4,13 @@ import random
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.events import CONFIG, Kill, MadeUpRun, worker_id
+from support.events import CONFIG, Kill, MadeUpRun, as_json, worker_id
 
 from elaswave.run.events import Kind
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.state import RunState, RunStatus
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 from elaswave.run.monitor.trace import trace
 
 

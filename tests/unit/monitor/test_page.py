@@ -5,7 +5,7 @@ import re
 import tomllib
 
 import pytest
-from support.events import CONFIG, Kill, MadeUpRun
+from support.events import CONFIG, Kill, MadeUpRun, as_json
 from support.pages import texts_of
 
 from elaswave.config import from_mapping
@@ -14,7 +14,7 @@ from elaswave.run.monitor.history import RecordedFault, build_history, config_to
 from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
 from elaswave.run.monitor.pace import downsample
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 from elaswave.run.monitor.trace import trace
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]

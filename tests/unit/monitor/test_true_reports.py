@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from rich.console import Console as Terminal
-from support.events import write_run
+from support.events import as_json, write_run
 from support.mixed_faults import FATAL, HEALTHY_S, TOKENS, WORKERS, MixedFaults
 
 from elaswave.base.formatting import duration, min_to_max, percent
@@ -22,7 +22,7 @@ from elaswave.run.monitor.live_server import status
 from elaswave.run.monitor.prometheus import metrics_text
 from elaswave.run.monitor.recoveries import HARMLESS_FAULTS
 from elaswave.run.monitor.runs import read_long_history
-from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.summary import build_report
 from elaswave.run.monitor.top_screen import screen
 
 SEEDS = range(12)

@@ -4,6 +4,7 @@ import atexit
 import importlib
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -128,11 +129,9 @@ class Cpufreq(_HardwareBackend):
 
     def set(self, device: int, mhz: int) -> int:
         target = nearest(self.range_mhz(device), mhz) * KHZ
-        try:
+        with suppress(OSError):  # refused: the applied limit is returned all the same
             self._ensure_restorer()
             self._file(device, "scaling_max_freq").write_text(str(target))
-        except OSError:
-            pass  # refused: the applied limit is returned all the same
         return self.get(device)
 
     def get(self, device: int) -> int:

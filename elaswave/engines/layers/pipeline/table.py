@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from math import prod
 
+from elaswave.base.grouping import grouped
+
 
 @dataclass(frozen=True, slots=True)
 class ParameterUse:
@@ -79,11 +81,9 @@ class Table:
 
 def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> Table:
     """Build the table from the parameters of each layer; a weight with several uses gets a unit of its own."""
-    ties: dict[Hashable, list[tuple[int, ParameterUse]]] = {}
-    for number, layer in enumerate(layers):
-        for use in layer:
-            if use.tie is not None:
-                ties.setdefault(use.tie, []).append((number, use))
+    ties = grouped(
+        (use.tie, (number, use)) for number, layer in enumerate(layers) for use in layer if use.tie is not None
+    )
     shared = {tie: uses for tie, uses in ties.items() if len(uses) > 1}
     weights: list[tuple[int, list[tuple[int, ParameterUse]]]] = [
         (number, [(number, use)]) for number, layer in enumerate(layers) for use in layer if use.tie not in shared

@@ -9,6 +9,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
+from elaswave.base.grouping import grouped
 from elaswave.config import ZeroLayout
 from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
@@ -169,16 +170,15 @@ def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket
 
     `layers` has each member's layers. Buckets are in order of their first unit.
     """
-    members_by_layers: dict[tuple[int, ...], list[int]] = {}
-    for member, member_layers in enumerate(layers):
-        members_by_layers.setdefault(member_layers, []).append(member)
+    members_by_layers = grouped((member_layers, member) for member, member_layers in enumerate(layers))
     holders: list[set[int]] = [set() for _ in range(profile.num_layers)]
     for group, member_layers in enumerate(members_by_layers):
         for layer in member_layers:
             holders[layer].add(group)
-    units_by_holders: dict[tuple[int, ...], list[int]] = {}
-    for unit, users in enumerate(profile.users):
-        units_by_holders.setdefault(tuple(sorted(set().union(*(holders[layer] for layer in users)))), []).append(unit)
+    units_by_holders = grouped(
+        (tuple(sorted(set().union(*(holders[layer] for layer in users)))), unit)
+        for unit, users in enumerate(profile.users)
+    )
     members = list(members_by_layers.values())
     return tuple(
         Bucket(
