@@ -22,7 +22,7 @@ from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.timeline import Window, windows
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE_SIZE = "1100,640"
+PAGE_SIZE = "1100,708"
 LEGEND_HEIGHT = 34.0
 LETTER_WIDTH = 6.5
 

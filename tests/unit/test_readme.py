@@ -64,6 +64,7 @@ def test_the_readme_shows_the_papers_system_first() -> None:
         "make test",
         "torchrun --rdzv-backend=elaswave",
         "elaswave inject kill",
+        "shortcuts that only CPUs have",
         "elaswave report",
         "](docs/report.png)",
         "--faults",
@@ -73,6 +74,6 @@ def test_the_readme_shows_the_papers_system_first() -> None:
         "## Your own script",
         "## DeepSpeed, Docker and clusters",
         "## Figures and limits",
-        "shortcuts that only CPUs have",
+        "CPU shortcuts",
     )
     assert sorted(in_order, key=readme.index) == list(in_order)

@@ -57,7 +57,7 @@ def period_notes(throughput: Throughput, rows_max: int) -> list[str]:
     if any(clock.simulated for clock in clocks):
         notes.append("Clocks are simulated.")
     if any(clock.gain is not None for clock in clocks):
-        notes.append("The gain in rate over nominal clocks is modelled.")
+        notes.append("Gain: rate over nominal clocks.")
     if len(periods) > rows_max:
         notes.append(f"These are the first and the last of {len(periods):,} periods; report.json has all.")
     return notes
