@@ -33,7 +33,7 @@ from elaswave.control.service.witness import file_witness
 from elaswave.control.size import why_too_large
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.run import run_folder as run_folders
-from elaswave.run.event_fields import Error, Node, ViewChange
+from elaswave.run.event_fields import Error, Node, Spare, ViewChange
 from elaswave.run.events import Recorder
 
 TICKS_PER_HEARTBEAT = 4
@@ -249,7 +249,7 @@ class NodeService:
                 agent_log.warning("%s", message)
                 self.recorder.emit(Error, message=message, is_warning=True)
             case RecordEvent(kind, fields):
-                self.recorder.emit(kind, **{"node_id": self.node_id, **fields})
+                self.recorder.emit(kind, **fields, **({"node_id": self.node_id} if kind is Spare else {}))
             case Published(view, follows):
                 members = [(member.rank, member.worker_id, member.pid) for member in view.members]
                 self.recorder.emit(
