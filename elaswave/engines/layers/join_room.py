@@ -33,7 +33,7 @@ CHECK_S = 2.0  # between two tries to find room
 def await_room(engine: "LayersEngine", client: NodeClient) -> None:
     """Wait until this node's new workers fit into memory; raise RefusedError after `elasticity.wait_for_workers_s`.
 
-    A job that is paused takes them in any case, as it would end without them.
+    A job that is paused takes them in any case, as it would end without them. One that has finished dismisses them.
     """
     patience_s = engine.member.config.elasticity.wait_for_workers_s
     deadline = Deadline(patience_s)
@@ -41,7 +41,11 @@ def await_room(engine: "LayersEngine", client: NodeClient) -> None:
     while True:
         preview = client.ask_preview(Deadline(patience_s))
         view = preview.view
-        if view is None or view.paused or not (message := _why_no_room(engine, view, len(preview.open_ranks))):
+        if (
+            not (view and view.members)
+            or view.paused
+            or not (message := _why_no_room(engine, view, len(preview.open_ranks)))
+        ):
             return
         if deadline.passed():
             raise RefusedError(message)

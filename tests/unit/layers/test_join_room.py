@@ -92,6 +92,9 @@ def test_a_join_that_never_fits_is_refused(monkeypatch):
 
 def test_a_job_that_has_not_formed_or_is_paused_takes_workers_unchecked(monkeypatch):
     assert Joiner(monkeypatch, paused=True).await_room() == 0
+    finished = Joiner(monkeypatch)
+    finished.view = replace(finished.view, members=(), finished=True)
+    assert finished.await_room() == 0
     first = Joiner(monkeypatch)
     first.view = None
     assert first.await_room() == 0
