@@ -155,7 +155,7 @@ def test_sleeping_layers_follow_a_simulated_clock_and_nothing_else_does(monkeypa
     governor = Governor(from_mapping({"dvfs": {"backend": "simulated"}}), Recorder())
     throughput_jobs._follow_clock(governor)
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=[0]))
-    assert governor.throttled(nullcontext, CPU) is nullcontext
+    assert governor.throttled(nullcontext, CPU, lambda: None) is nullcontext
     assert paced.DEVICE.clock_slowdown() == 1
     monkeypatch.setattr(Governor, "slowdown", 0.9)
     assert paced.DEVICE.clock_slowdown() == 0.9
