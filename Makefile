@@ -43,8 +43,8 @@ test: .venv/.stamp-dev  ## kill a worker of each engine, and compare with a heal
 test-jobs: .venv/.stamp-dev .venv/.stamp-triton  ## run the other tests of CI: kills and resumes of every framework and feature
 	@$(PYTEST) -n 3 --durations 40 -m 'processes and not smoke and not slow'
 
-test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; MINUTES=20 takes the most overdue, PART=3/8 a share, MARK=trl one adapter or engine
-	@$(PYTEST) -n 2 -m 'slow and ($(MARK))' --part '$(PART)' --ledger='$(or $(LEDGER),build/slow-tests.jsonl)' $(MINUTES:%=--minutes=%)
+test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; PART=3/4 takes a share, MARK=trl one adapter or engine
+	@$(PYTEST) -n 2 -m 'slow and ($(MARK))' --part '$(PART)' $(DRAW:%=--draw=%)
 
 lint: .venv/.stamp-dev  ## check style, types and layers
 	@$(BIN)/ruff check .

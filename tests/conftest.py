@@ -20,7 +20,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import pytest
 from hypothesis import settings
-from support import ledger, tiers
+from support import draws, tiers
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a job that a shell runs in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -32,13 +32,17 @@ OF_PYTEST = (pytest.FixtureRequest, pytest.Item, pytest.Collector, pytest.Config
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", default="1/1", help="run a share of the tests, such as 3/8")
-    ledger.pytest_addoption(parser)
+    parser.addoption("--draw", help="the seed by which slow cases are drawn, or `all`; by default, the commit")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for topic in tiers.TOPICS:
         config.addinivalue_line("markers", f"{topic}: tests of this adapter or engine")
-    ledger.pytest_configure(config)
+    config.option.draw = config.option.draw or draws.commit_of(config.rootpath)
+
+
+def pytest_report_header(config: pytest.Config) -> str:
+    return f"slow cases: --draw {config.option.draw}"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -50,6 +54,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         for marker in tiers.markers_of(item.path, item.nodeid):
             item.add_marker(marker)
+    left_out = draws.not_drawn(items, config.option.draw, config.args)
+    config.hook.pytest_deselected(items=[*left_out])
+    items[:] = [item for item in items if item not in left_out]
     yield  # pytest selects by markers
     items[:] = items[tiers.parse_part(config.getoption("--part"))]
     items.sort(key=lambda item: not tiers.is_long(item.path))
