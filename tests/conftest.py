@@ -20,7 +20,7 @@ os.environ["OMP_NUM_THREADS"] = "1"
 
 import pytest
 from hypothesis import settings
-from support import draws, tiers
+from support import draws, job_budget, tiers
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a job that a shell runs in the background
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -31,14 +31,16 @@ OF_PYTEST = (pytest.FixtureRequest, pytest.Item, pytest.Collector, pytest.Config
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", default="1/1", help="run a share of the tests, such as 3/8")
+    parser.addoption("--part", default="1/1", help="run a share of the files, such as 3/4")
     parser.addoption("--draw", help="the seed by which slow cases are drawn, or `all`; by default, the commit")
+    job_budget.pytest_addoption(parser)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for topic in tiers.TOPICS:
         config.addinivalue_line("markers", f"{topic}: tests of this adapter or engine")
     config.option.draw = config.option.draw or draws.commit_of(config.rootpath)
+    job_budget.pytest_configure(config)
 
 
 def pytest_report_header(config: pytest.Config) -> str:
@@ -46,7 +48,10 @@ def pytest_report_header(config: pytest.Config) -> str:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return tiers.is_left_out(collection_path, config.getoption("markexpr")) or None
+    if not collection_path.match("test_*.py"):
+        return None
+    is_in_part = tiers.is_in_part(collection_path, config.getoption("--part"))
+    return not is_in_part or tiers.is_left_out(collection_path, config.getoption("markexpr")) or None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -58,7 +63,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=[*left_out])
     items[:] = [item for item in items if item not in left_out]
     yield  # pytest selects by markers
-    items[:] = items[tiers.parse_part(config.getoption("--part"))]
     items.sort(key=lambda item: not tiers.is_long(item.path))
 
 

@@ -1,6 +1,7 @@
 """Which target of the Makefile runs a test, and which adapters and engines it is about."""
 
 import re
+import zlib
 from functools import cache
 from pathlib import Path
 
@@ -46,7 +47,7 @@ def is_long(path: Path) -> bool:
 
 def is_left_out(path: Path, marker_expression: str) -> bool:
     """Whether a tier has no test of a file. Each process of pytest would import it only to deselect them."""
-    if not path.match("test_*.py") or not re.fullmatch(r"(not )?\w+( and (not )?\w+)*", marker_expression):
+    if not re.fullmatch(r"(not )?\w+( and (not )?\w+)*", marker_expression):
         return False
     terms = marker_expression.split(" and ")
     if starts_processes(path) and "not processes" in terms:
@@ -55,9 +56,9 @@ def is_left_out(path: Path, marker_expression: str) -> bool:
     return any(marker in terms and f"mark.{marker}" not in path.read_text() for marker in by_hand)
 
 
-def parse_part(text: str) -> slice:
-    """`3/8` is every eighth test from the third on, so that each share has some of every long campaign."""
-    match = re.fullmatch(r"(\d+)/(\d+)", text)
+def is_in_part(path: Path, part: str) -> bool:
+    """Whether a share such as `3/4` has this file. Its name alone decides, so a new file moves no other."""
+    match = re.fullmatch(r"(\d+)/(\d+)", part)
     if not match or not 1 <= int(match[1]) <= int(match[2]):
-        raise pytest.UsageError(f"{text!r} is no share such as 3/8")
-    return slice(int(match[1]) - 1, None, int(match[2]))
+        raise pytest.UsageError(f"{part!r} is no share such as 3/4")
+    return zlib.crc32(path.name.encode()) % int(match[2]) == int(match[1]) - 1

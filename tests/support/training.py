@@ -12,6 +12,7 @@ from pathlib import Path
 from unittest import mock
 
 from support import warm
+from support.job_budget import count_job
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
@@ -93,6 +94,7 @@ class MiniJob(miniature.MiniJob):
     def __init__(
         self, starter: Starter, folder: Path, *, steps: int = 6, config: str | None = None, **options: object
     ) -> None:
+        count_job()
         text = TINY.format(steps=steps) if config is None else config
         if '"stop"' not in str(options.get("faults")):
             options.setdefault("suspicion_s", LONG_LEASE_S)

@@ -13,6 +13,8 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
+from support.job_budget import count_job
+
 from elaswave.launch import bootstrap
 from elaswave.launch.agent.fork_server import EARLY_PREFIXES, AdoptedProcess, ForkServer, environment_at_start
 from elaswave.launch.agent.started_script import StartedScript
@@ -99,6 +101,7 @@ def start(words: Sequence[str], environment: Mapping[str, str], folder: Path, ou
         folder: working directory.
         output, errors: descriptors for what it prints.
     """
+    count_job()
     server = _server(environment["PYTHONPATH"], FRAMEWORKS if words[0] == TORCHRUN_FRAMEWORKS else OF_EVERY_JOB)
     with contextlib.chdir(folder):
         return fork(server, words, environment, output, errors)

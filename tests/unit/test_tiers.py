@@ -2,12 +2,14 @@
 
 import re
 import sys
+from collections import Counter
 from importlib import metadata
+from unittest import mock
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from support import tiers
+from support import draws, tiers
 
 ROOT = tiers.TESTS.parent
 
@@ -16,19 +18,48 @@ ROOT = tiers.TESTS.parent
 @pytest.mark.parametrize("is_slow", [False, True])
 def test_one_target_runs_a_test_and_ci_all_but_the_slow_one(markers, is_slow):
     makefile = (ROOT / "Makefile").read_text().replace("$(MARK)", "slow")
-    selections = re.findall(r"^([a-z-]+):.*\n\t@\$\(PYTEST\) .*?-m '(.*?)'", makefile, re.MULTILINE)
+    selections = re.findall(r"^([a-z-]+):.*\n\t@.*?\$\(PYTEST\) .*?-m '(.*?)'", makefile, re.MULTILINE)
     values = {name: name in markers for name in ("processes", "smoke")} | {"slow": is_slow}
     (target,) = [target for target, expression in selections if eval(expression, values)]
     assert (f"\nmake {target}\n" in (ROOT / ".ci/run").read_text()) is not is_slow
 
 
-@pytest.mark.parametrize("parts", [1, 3, 8, 30])
-def test_the_shares_have_every_test_once(parts):
-    tests = range(23)
-    shares = [tests[tiers.parse_part(f"{number + 1}/{parts}")] for number in range(parts)]
-    assert sorted(test for share in shares for test in share) == [*tests]
+@pytest.mark.parametrize("parts", [1, 4, 30])
+def test_the_shares_have_every_file_once(parts):
+    files = sorted(tiers.TESTS.rglob("test_*.py"))
+    shares = [f"{number + 1}/{parts}" for number in range(parts)]
+    assert sorted(file for share in shares for file in files if tiers.is_in_part(file, share)) == files
     with pytest.raises(pytest.UsageError):
-        tiers.parse_part(f"{parts + 1}/{parts}")
+        tiers.is_in_part(files[0], f"{parts + 1}/{parts}")
+
+
+def test_every_tier_has_a_budget_of_jobs():
+    recipes = re.findall(r"\$\(PYTEST\) .*", (ROOT / "Makefile").read_text())
+    assert len(recipes) == 4
+    assert [recipe for recipe in recipes if not re.search(r"--max-jobs \d+", recipe)] == []
+
+
+def case(name: str, *, is_slow: bool = True, **parameters):
+    """A case of a test that draws two of its slow cases for each engine."""
+    markers = {"draw": pytest.mark.draw(2, each="engine").mark, "slow": pytest.mark.slow.mark if is_slow else None}
+    item = mock.Mock(nodeid=f"test_a.py::test_it[{name}]", get_closest_marker=markers.get)
+    item.name, item.callspec.params = f"test_it[{name}]", parameters
+    return item
+
+
+def test_a_seed_draws_the_same_slow_cases_each_time_and_other_seeds_draw_the_others():
+    pool = [case(f"{engine}-{seed}", engine=engine) for engine in ("loop", "pipeline") for seed in range(5)]
+    in_ci = case("loop-ci", is_slow=False, engine="loop")
+
+    def drawn(seed, *arguments):
+        return {in_ci, *pool} - draws.not_drawn([in_ci, *pool], seed, arguments)
+
+    assert drawn("a") == drawn("a")
+    assert Counter(item.callspec.params["engine"] for item in drawn("a") - {in_ci}) == {"loop": 2, "pipeline": 2}
+    by_seed = [drawn(str(seed)) for seed in range(20)]
+    assert set.intersection(*by_seed) == {in_ci}
+    assert set.union(*by_seed) == drawn("all") == {in_ci, *pool}
+    assert all(item in drawn("a", f"tests/{item.nodeid}") for item in pool)
 
 
 def required_by(name: str, extras: set[str], seen: set[tuple[str, str]]) -> None:
