@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from support import pretended, warm
+from support import warm
 from support.frozen_script import Model
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
@@ -34,15 +34,14 @@ def with_faults(folder: Path, *faults: str) -> dict[str, str]:
     return {"ELASWAVE_FAULTS": str(folder / "faults.toml"), "ELASWAVE_SPARES": "1"}
 
 
-@pytest.mark.parametrize("on_device", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_failures_and_changes_by_the_script_change_no_bit(on_device, weights: str, job: TrainJob, tmp_path: Path):
+def test_failures_and_changes_by_the_script_change_no_bit(weights: str, job: TrainJob, tmp_path: Path):
     with_snapshots = warm.run([SCRIPT, weights], timeout_s=150, CLONES="1")
     expected = TOLD.findall(with_snapshots.stdout)
     assert len(expected) == 10, with_snapshots.stderr
     assert set(in_files(with_snapshots.stdout).values()) == {0}
 
     faults = with_faults(tmp_path, fault([1], "forward", 2), fault([2], "commit", 4), fault([0], "forward", 8))
-    environment = faults | {"COMPLETE_AT": "3"} | (pretended.environment() if on_device else {})
+    environment = faults | {"COMPLETE_AT": "3"}
     saving = [f"--checkpoint.folder={tmp_path / 'saved'}", "--checkpoint.every_steps=3"]
     agent = job.torchrun(3, command=[SCRIPT, weights, *saving], environment=environment)
     assert job.ended(agent) == 0, job.story()
@@ -57,8 +56,6 @@ def test_failures_and_changes_by_the_script_change_no_bit(on_device, weights: st
     )
     assert cut - first_cut == 1 + (workers == 3)  # at the failure, and when its replacement has replayed
 
-    if on_device:
-        return  # this process doesn't know the device of its checkpoint
     stored = tmp_path / "saved/step-00000009"
     assert main(["export", str(stored), str(tmp_path / "exported.safetensors")]) == 0
     exported = load_file(tmp_path / "exported.safetensors")

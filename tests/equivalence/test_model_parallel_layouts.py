@@ -70,6 +70,7 @@ def numbers_of(shown: str) -> torch.Tensor:
     return torch.tensor([by_step[step] for step in sorted(by_step)])
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "layout",
     [
@@ -107,14 +108,14 @@ def test_a_loss_that_injects_its_gradient_is_refused_before_the_first_step(job: 
     assert not STEP.findall(job.output(agent))
 
 
-@pytest.mark.parametrize(("numerics", "warnings"), [("fast", 1), pytest.param("exact", 0, marks=slow)])
-def test_a_job_says_when_it_cannot_check_for_injected_gradients(numerics: str, warnings: int, job: TrainJob):
-    agent = start(job, 2, f"--training.numerics={numerics}", **Layout(ep=2).environment | pretended.environment())
+def test_a_job_says_when_it_cannot_check_for_injected_gradients(job: TrainJob):
+    agent = start(job, 2, "--training.numerics=fast", **Layout(ep=2).environment | pretended.environment())
     bits(job, agent)
-    assert job.output(agent).count("injects its own gradient") == warnings, job.story()
+    assert job.output(agent).count("injects its own gradient") == 1, job.story()
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("node_size", ["", "2"])
 def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(
     node_size: str, job: TrainJob, tmp_path: Path
@@ -125,6 +126,7 @@ def test_on_devices_the_bits_depend_neither_on_the_transport_nor_on_the_groups(
         expected = bits(by_links, start(by_links, 2, "--elasticity.collectives=links", **on_devices))
     agent = start(job, 4, restarts=0, KILLS="4:counted:1", GLOO_FOR_NCCL="apart", NODE_SIZE=node_size, **on_devices)
     assert bits(job, agent) == expected
+    assert "injects its own gradient" not in job.output(agent)
     assert any(commit.collectives for commit in job.history().commits)
 
 

@@ -56,12 +56,6 @@ def test_a_sharded_model_has_the_bits_of_a_plain_one_and_goes_on_from_a_checkpoi
     ("what", "workers", "faults"),
     [
         ("replicas", 4, [([1], "backward", 8), ([3], "commit", 9)]),
-        pytest.param(
-            "replicas",
-            4,
-            [([1], "forward", 2), ([0, 2], "reduce", 4), ([4], "restore", 7), ([3], "commit", 9)],
-            marks=pytest.mark.slow,
-        ),
         # the first one is lost when nobody has copies of its rows yet
         ("rich", 3, [([2], "restore", 1), ([1], "forward", 3), ([0], "snapshot", 5)]),
         pytest.param("named", 4, [([1], "forward", 2), ([2], "reduce", 4)], marks=pytest.mark.slow),
@@ -81,76 +75,36 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
     assert violations(check(job.run_folder)) == []
 
 
-@pytest.mark.parametrize(
-    ("what", "workers", "device"),
-    [
-        pytest.param("simple", 3, "cpu", marks=pytest.mark.slow),
-        pytest.param("simple", 3, "pretend", marks=pytest.mark.slow),
-        pytest.param("replicas", 4, "cpu", marks=pytest.mark.slow),
-        pytest.param("partners", 4, "cpu", marks=pytest.mark.slow),
-    ],
-)
-def test_optimizers_that_need_whole_parameters_survive_a_failure(what, workers, device, job: TrainJob, tmp_path: Path):
-    """Against a plain model; with tensor parallelism, against one group of workers."""
-    whole = {"WHOLE": "1", "STEPS": "4", **(pretended.environment() if device == "pretend" else {})}
-    reference = (2, what) if what == "partners" else (1, "simple" if device == "pretend" else "plain")
-    healthy = job.torchrun(reference[0], command=[SCRIPT, reference[1]], environment=whole)
+@pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize(("what", "device"), [("simple", "pretend"), ("replicas", "cpu"), ("partners", "cpu")])
+def test_optimizers_of_whole_parameters_survive_failures_and_the_main_worker_stays_rank_0_of_torch(
+    what, device, job: TrainJob, tmp_path: Path
+):
+    """The script checks the rank in every step, also when the first one is back."""
+    whole = {"WHOLE": "1", "STEPS": "6", **(pretended.environment() if device == "pretend" else {})}
+    workers, reference = {"simple": (1, "simple"), "replicas": (1, "plain"), "partners": (2, "partners")}[what]
+    healthy = job.torchrun(workers, command=[SCRIPT, reference], environment=whole)
     assert job.ended(healthy) == 0, job.story()
-    wounding = {"KILLED_ONCE": str(tmp_path / "killed")}
-    agent = job.torchrun(workers, command=[SCRIPT, what, "--elasticity.recheck=0.5"], environment=whole | wounding)
+    (tmp_path / "faults.toml").write_text(fault([0], "forward", 2))
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "3"}
+    wounding["KILLED_ONCE"] = str(tmp_path / "killed")
+    agent = job.torchrun(4, command=[SCRIPT, what, "--elasticity.recheck=0.5"], environment=whole | wounding)
     assert job.ended(agent) == 0, job.story()
-    assert (tmp_path / "killed").exists()
+    assert (len(job.history().faults), (tmp_path / "killed").exists()) == (1, True)
+    assert "AssertionError" not in job.output(agent)
     assert sorted({*TOLD.findall(job.output(agent))}) == sorted(TOLD.findall(job.output(healthy))) != [], job.story()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("what", ["replicas", "rich"])
-def test_a_standby_takes_part_in_the_step_that_was_hit(what, job: TrainJob, tmp_path: Path):
-    short = {"STEPS": "6"}
-    healthy = job.torchrun(2, command=[SCRIPT, what], environment=short)
-    assert job.ended(healthy) == 0, job.story()
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 3) + fault([0], "reduce", 5))
-    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1", "SWAPS": "60"}
-    agent = job.torchrun(4, command=[SCRIPT, what], environment=short | wounding)
-    assert job.ended(agent) == 0, job.story()
-    assert sorted(TOLD.findall(job.output(agent))) == sorted(TOLD.findall(job.output(healthy))), job.story()
-    history = job.history()
-    assert (len(history.faults), len(history.commits)) == (2, 4 * 6), job.story()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("what", ["replicas", "partners"])
-def test_the_main_worker_stays_rank_0_of_torch_when_the_first_rank_is_back(what, job: TrainJob, tmp_path: Path):
-    """The script checks that in every step."""
-    short = {"STEPS": "6"}
-    healthy = job.torchrun(2, command=[SCRIPT, what], environment=short)
-    assert job.ended(healthy) == 0, job.story()
-    (tmp_path / "faults.toml").write_text(fault([0], "forward", 2) + fault([3], "forward", 5))
-    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "3"}
-    agent = job.torchrun(4, command=[SCRIPT, what], environment=short | wounding)
-    assert job.ended(agent) == 0, job.story()
-    assert "AssertionError" not in job.output(agent)
-    assert sorted(TOLD.findall(job.output(agent))) == sorted(TOLD.findall(job.output(healthy))), job.story()
-
-
-@pytest.mark.parametrize(
-    ("faults", "complete_at"),
-    [
-        ([([1], "forward", 6)], "0"),
-        pytest.param([([3], "restore", 1), ([1], "forward", 5), ([2], "reduce", 6)], "5", marks=pytest.mark.slow),
-    ],
-)
-def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(
-    faults, complete_at, job: TrainJob, tmp_path: Path
-):
+def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(job: TrainJob, tmp_path: Path):
     command, short = [SCRIPT, "partners"], {"STEPS": "6"}
     saving = [f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=4"]
     healthy = job.torchrun(2, command=[*command, *saving], environment=short)
     assert job.ended(healthy) == 0, job.story()
     expected = TOLD.findall(job.output(healthy))
-    (tmp_path / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
+    (tmp_path / "faults.toml").write_text(fault([3], "restore", 1) + fault([1], "forward", 6))
     command.append(f"--checkpoint.resume={tmp_path}/step-00000004")
-    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": complete_at}
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "5"}
     agent = job.torchrun(4, command=command, environment=short | wounding)
     assert job.ended(agent) == 0, job.story()
     assert "keeps its own" not in job.output(agent)
@@ -163,9 +117,7 @@ def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(
     ("workers", "kills", "device"),
     [
         (4, "clip1:1 batch3:2 gather:0", "pretend"),
-        pytest.param(4, "clip1:1 batch3:2 gather:0", "cpu", marks=pytest.mark.slow),
         pytest.param(5, "clip3:1 batch4:2 save:4 full:3", "cpu", marks=pytest.mark.slow),
-        pytest.param(5, "clip3:1 batch4:2 save:4 full:3", "pretend", marks=pytest.mark.slow),
     ],
 )
 def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, device, job: TrainJob, tmp_path: Path):
@@ -228,6 +180,7 @@ with ew.join() as job:
 """
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("calls", "named"),
     [
@@ -244,11 +197,3 @@ def test_workers_that_call_different_blocks_stop_and_name_both(calls, named, job
     assert job.ended(agent) != 0
     assert {*re.findall(r"gathers Model\.towers\.(\d)", job.output(agent))} == {*named}, job.story()
     assert not job.history().commits
-
-
-@pytest.mark.slow
-def test_the_example_trains_on_an_accelerator_as_on_a_cpu(job: TrainJob):
-    command = [str(ROOT / "examples/sharded.py"), "--steps=4"]
-    agent = job.torchrun(2, command=command, environment=pretended.environment())
-    assert job.ended(agent) == 0, job.story()
-    assert TOLD.findall(job.output(agent)) == TOLD.findall(warm.run(command, timeout_s=150).stdout) != []

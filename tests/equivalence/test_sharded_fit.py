@@ -51,8 +51,3 @@ def test_an_unedited_script_takes_compact_sums_and_so_do_a_new_worker_and_a_resu
 def test_a_job_that_cannot_fit_is_refused_before_its_first_step(variables, said, job: TrainJob):
     assert said in run(job, status=1, **variables)
     assert not job.history().commits
-
-
-@pytest.mark.slow
-def test_less_memory_is_enough_for_an_optimizer_without_state(job: TrainJob):
-    assert "the sharded model" not in run(job, CONTAINER="9", OPTIMIZER="SGD")

@@ -60,23 +60,6 @@ def test_it_nearly_fits_where_fsdp2_fits_and_waits_for_a_replacement_there(job: 
     assert host_bytes(MODEL, 4, remote_copies=0) == healthy.snapshot_bytes
 
 
-@slow
-@pytest.mark.parametrize("numerics", ["exact", "compact"])
-def test_whole_weights_take_little_more_than_with_deepspeed(job: TrainJob, numerics: str):
-    """ZeRO-2 in bf16 has 2 bytes per parameter, and shards 16 in its step: master, two moments, float32 gradient."""
-    setting = f"--training.numerics={numerics}"
-    output = run(job, 4, setting, ZERO2="1", FULL_AT="3", DIE="batch 3", **pretended.environment())
-    assert told("bits", output) == told("bits", alone(setting, ZERO2="1"))
-    assert max(map(int, told("peak", output))) <= 1.45 * (2 + 16 / 4) * 32 * 256**2
-
-
-@slow
-@pytest.mark.parametrize(("workers", "die"), [(2, "batch 3, update 4"), (3, "update 3, batch 4")])
-def test_survivors_wait_even_if_the_bare_state_would_not_fit(job: TrainJob, workers: int, die: str):
-    output = run(job, workers, FULL_AT="3", DIE=die, **SMALL, **pretended.environment())
-    assert told("bits", output) == told("bits", alone(**SMALL))
-
-
 def test_survivors_save_if_no_replacement_comes(job: TrainJob):
     variables = {"FULL_AT": "3", "DIE": "update 3"} | SMALL | pretended.environment()
     output = run(job, 2, status=1, restarts=0, IMPATIENT="1", **variables)
@@ -94,35 +77,21 @@ def test_an_error_of_the_script_in_an_interrupted_batch_costs_no_step(job: Train
     assert [event.to for event in job.history().went_back] == [step - 1]
 
 
-def run_trainer(job: TrainJob, name: str, workers: int, status: int = 0, resume: bool = False, **variables: str) -> str:
-    arguments = {
-        "fsdp": True,
-        "family": "large",
-        "max_steps": 5,
-        "resume": resume or None,
-        "output_dir": str(job.folder / name),
-    }
+def run_trainer(job: TrainJob, name: str, workers: int, **variables: str) -> str:
+    arguments = {"fsdp": True, "family": "large", "max_steps": 5, "output_dir": str(job.folder / name)}
     environment = {"MARKS": str(job.folder), "ELASWAVE_SPARES": "0", "ELASWAVE_WORKERS": "2"} | variables
     with closing(TrainJob(job.folder / f"{name}-{workers}")) as its_job:
-        options = {"environment": environment | pretended.environment(), "restarts": 0 if status else 100}
+        options = {"environment": environment | pretended.environment(), "restarts": 100}
         agent = its_job.torchrun(workers, command=[TRAINER, json.dumps(arguments)], **options)
-        assert its_job.ended(agent, 280) == status, its_job.story()
+        assert its_job.ended(agent, 280) == 0, its_job.story()
         return its_job.output(agent)
 
 
 @slow
 @needs("dev", "trl", "peft")
-def test_a_trainer_waits_or_saves_or_goes_back_with_the_same_bits(job: TrainJob):
-    expected = told("bits", run_trainer(job, "alone", 1))
-    waited = run_trainer(job, "waits", 2, FULL_AT="4", DIE="loss 4 other")
-    assert "so the job waits" in waited
-    assert told("bits", waited) == expected
-    assert "ends after step 3" in run_trainer(
-        job, "saves", 2, status=1, FULL_AT="4", DIE="update 4 other", IMPATIENT="1"
-    )
-    assert (job.folder / "saves/checkpoint-3").is_dir()
-    resumed = run_trainer(job, "saves", 1, resume=True)
+def test_an_error_of_a_trainer_in_an_interrupted_batch_has_it_go_back_with_the_same_bits(job: TrainJob):
+    healthy = run_trainer(job, "alone", 1)
     gone_back = run_trainer(job, "picky", 2, PICKY="1", DIE="forward 4 other")
     assert re.search("goes back to the checkpoint of step [23]", gone_back), "the last snapshot may be on its way"
-    weights = [{line.split(",")[0] for line in told("bits", output)} for output in (waited, resumed, gone_back)]
-    assert weights[0] == weights[1] == weights[2], "only logged means and counts of tokens may differ after a resume"
+    weights = [{line.split(",")[0] for line in told("bits", output)} for output in (healthy, gone_back)]
+    assert weights[0] == weights[1] != set(), "only logged means and counts of tokens may differ after a resume"

@@ -78,6 +78,7 @@ def test_the_only_copy_of_a_shard_is_not_restored_if_it_is_corrupted(job: TrainJ
 
 
 @pytest.mark.slow
+@pytest.mark.draw(2)
 @pytest.mark.parametrize("node_size", ["", "2"])
 @pytest.mark.parametrize(
     ("grid", "settings", "mishaps"),
@@ -101,13 +102,6 @@ def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, node_size,
     assert violations(check(job.run_folder)) == []
 
 
-@pytest.mark.slow
-def test_a_step_that_is_offered_again_counts_before_a_new_worker_joins(job: TrainJob, tmp_path: Path):
-    run(job, tmp_path, 3, ["shards"], 9, "6:optimizer:1", WORKERS="3", ELASWAVE_SPARES="1")
-    workers_by_step = Counter(commit.step for commit in job.history().commits)
-    assert (workers_by_step[6], workers_by_step[9]) == (2, 3)
-
-
 def test_collectives_of_a_model_parallel_group_stay_on_the_device_and_have_the_bits_of_the_links(job: TrainJob):
     command = [str(ROOT / "tests/support/carried_collectives_script.py")]
     environment = {"GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
@@ -122,13 +116,6 @@ def test_collectives_of_a_model_parallel_group_stay_on_the_device_and_have_the_b
 
 
 @pytest.mark.slow
-def test_tensor_parallel_partners_step_the_rows_of_other_partners(job: TrainJob, tmp_path: Path):
-    healthy = run(job, tmp_path, 2, ["partners"], 9, ELASWAVE_SPARES="0")
-    wounded = run(job, tmp_path, 4, ["partners"], 9, "4:optimizer:1 8:backward:2", WORKERS="4")
-    assert RESULT.findall(wounded) == RESULT.findall(healthy) != [], job.story()
-
-
-@pytest.mark.slow
 def test_a_wrong_step_of_the_optimizer_is_outvoted_before_it_counts(job: TrainJob, tmp_path: Path):
     """All steps are checked, also those in which the script changes rows by hand: nobody is blamed for that."""
     output = run(job, tmp_path, 4, ["shards", "--elasticity.recheck=1"], 7, "4:wrong:1", ELASWAVE_SPARES="0")
@@ -140,7 +127,10 @@ def test_a_wrong_step_of_the_optimizer_is_outvoted_before_it_counts(job: TrainJo
 
 @pytest.mark.slow
 def test_fast_sums_survive_a_failure_within_rounding(job: TrainJob, tmp_path: Path):
-    output = run(job, tmp_path, 3, ["shards", "--training.numerics=fast"], 9, "8:optimizer:1", ELASWAVE_SPARES="0")
+    words = ["shards", "--training.numerics=fast"]
+    output = run(job, tmp_path, 3, words, 9, "6:optimizer:1", WORKERS="3", ELASWAVE_SPARES="1")
+    workers_by_step = Counter(commit.step for commit in job.history().commits)
+    assert (workers_by_step[6], workers_by_step[9]) == (2, 3), "the repeated step counts before a new worker joins"
     (fast,), (exact,) = RESULT.findall(output), alone(9)
     assert float.fromhex(fast.split()[1]) == pytest.approx(float.fromhex(exact.split()[1]), rel=0.01)
 

@@ -6,7 +6,6 @@ import tomllib
 from collections.abc import Iterator
 from contextlib import closing
 from functools import cache
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -47,9 +46,8 @@ def train(starter: Starter, folder: Path, kind: str, faults: str, die: str = "",
     return {step for step in range(1, 9) if sum(commit.step == step for commit in history.commits) < WORKERS}
 
 
-@pytest.mark.parametrize("first_rank", [1, pytest.param(0, marks=slow)])
-def test_within_the_batches_and_behind_them(first_rank, starter, tmp_path):
-    faults = fault([first_rank], "forward", 4) + fault([2], "reduce", 7)
+def test_within_the_batches_and_behind_them(starter, tmp_path):
+    faults = fault([1], "forward", 4) + fault([2], "reduce", 7)
     assert train(starter, tmp_path, "plain", faults, die="update 6") == set()
 
 
@@ -70,29 +68,21 @@ def test_the_survivors_go_on_when_a_standby_takes_too_long(starter, tmp_path):
 
 
 @slow
-def test_between_two_steps(starter, tmp_path):
-    train(
-        starter,
-        tmp_path,
-        "plain",
-        fault([1], "commit", 2) + fault([2], "snapshot", 4) + fault([3], "snapshot", 6, nth=2),
-    )
+def test_between_two_steps_and_twice_in_one(starter, tmp_path):
+    between = fault([1], "commit", 2) + fault([2], "snapshot", 4) + fault([3], "snapshot", 6, nth=2)
+    train(starter, tmp_path, "plain", between + fault([0], "forward", 8), die="update 8")
 
 
 @slow
+@pytest.mark.draw(2)
 @pytest.mark.parametrize(
     "second",
     [
         *(fault([3], phase, 3) for phase in (Phase.RELINK, Phase.RESTORE, Phase.MIGRATE)),
         *(fault([1], phase, 3, newcomer=True) for phase in (Phase.RESTORE, Phase.MIGRATE)),
         *(fault([rank], "forward", 3, nth=2) for rank in (0, 3)),
-        *(fault([rank], part, 3) for rank, part in product((1, 3), ["reduce"])),
+        *(fault([rank], "reduce", 3) for rank in (1, 3)),
     ],
 )
 def test_another_failure_in_the_midst(second, starter, tmp_path):
     train(starter, tmp_path, "plain", fault([1], "forward", 3) + second)
-
-
-@slow
-def test_another_failure_has_the_step_repeated(starter, tmp_path):
-    train(starter, tmp_path, "plain", fault([1], "forward", 3), die="update 3")

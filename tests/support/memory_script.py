@@ -32,7 +32,7 @@ with ew.join() as job:
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS)))
     for module in (*model.to(job.device), model):
         fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
-    optimizer = getattr(torch.optim, os.environ.get("OPTIMIZER", "AdamW"))(model.parameters(), foreach=False)
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
     job.keep(model, optimizer)
     if (room := os.environ.get("ROOM")) and os.environ.get("LOCAL_RANK") == "1":  # the smallest device decides
         pretend.limit_memory(int(float(room) * ELEMENTS / 2))

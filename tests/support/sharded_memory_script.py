@@ -3,7 +3,6 @@
 Usage: sharded_memory_script.py [settings]. Prints its use of memory, and a digest. The environment has:
 
     PLAIN    train with FSDP2 alone, as one of four workers, with collectives that do nothing
-    ZERO2    keep the weights whole, as a framework's ZeRO-2 does
     FULL_AT  from this step on, only 5 % of the device's memory are free
     PICKY    raise an error for a batch's loss that a failure has made invalid
     DIE      see `replaced.die`; the places are batch and update
@@ -25,7 +24,6 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device import peak_memory
-from elaswave.engines.sharded.master_weights import add_masters, optimized
 
 WIDTH, LAYERS, STEPS = 256, int(os.environ.get("LAYERS", "16")), int(os.environ.get("STEPS", "4"))
 PARAMETERS = 2 * LAYERS * WIDTH**2
@@ -38,16 +36,8 @@ def make(device, **options):
         block = nn.Sequential(nn.Linear(WIDTH, WIDTH, bias=False), nn.Tanh(), nn.Linear(WIDTH, WIDTH, bias=False))
         for parameter in block.parameters():
             parameter.data.mul_(1.8)
-        model.append(block if "ZERO2" in os.environ else fully_shard(block.to(device), mp_policy=policy, **options))
-    if "ZERO2" in os.environ:
-        return with_masters(model.to(device))
+        model.append(fully_shard(block.to(device), mp_policy=policy, **options))
     return fully_shard(model, mp_policy=policy, **options), torch.optim.AdamW(model.parameters(), foreach=False)
-
-
-def with_masters(model):
-    add_masters(model, job.mesh()["dp"], (), bf16=True, offload=False)
-    model.register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
-    return model, torch.optim.AdamW(map(optimized, model.parameters()), foreach=False)
 
 
 def loss_of(model, x):
@@ -113,7 +103,5 @@ with ew.join(ew.load_config(None, sys.argv[1:])) as job:
     train(job, model, optimizer)
     lines = [f"buffer {name} {size / PARAMETERS}" for name, size in shared_bytes().items()]
     lines.append(f"peak {peak_memory(job.device)}")
-    weights = b"".join(
-        optimized(parameter).detach().full_tensor().cpu().numpy().tobytes() for parameter in model.parameters()
-    )
+    weights = b"".join(parameter.detach().full_tensor().cpu().numpy().tobytes() for parameter in model.parameters())
     sys.stdout.write("\n".join([*lines, f"bits {hashlib.sha256(weights).hexdigest()[:16]}\n"]))

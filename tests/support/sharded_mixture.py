@@ -1,6 +1,6 @@
 """A sharded model with a little of everything, for the pretended accelerator. Prints losses and a digest of all bits.
 
-Usage: sharded_mixture.py GRID [settings], where GRID is shards, replicas or partners. The environment has:
+Usage: sharded_mixture.py GRID [settings], where GRID is shards or replicas. The environment has:
 
     MISHAPS   STEP:PLACE:RANKS ..., where workers kill themselves, once; see `reach` and `meet_mishaps` for others
     MARKS     a folder in which mishaps are noted
@@ -22,7 +22,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.data import DataLoader
 
 import elaswave as ew
@@ -86,10 +85,6 @@ def sharded_model():
     mesh = None
     if GRID == "replicas":
         mesh = init_device_mesh(job.device.type, (max(1, size // 2), min(2, size)), mesh_dim_names=("many", "few"))
-    if GRID == "partners":
-        both = job.mesh(tp=2)
-        parallelize_module(model.block, both["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
-        mesh = both["dp"]
     fully_shard(model.narrow, mesh=mesh)
     policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32, output_dtype=torch.float32)
     fully_shard(model.block, mesh=mesh, mp_policy=policy)

@@ -86,7 +86,7 @@ def loss_of(model, ids):
 
 
 class Muon(torch.optim.Muon):
-    """With KILLED_ONCE, a file: rank 1 is killed in step 3, when it has got its matrices."""
+    """With KILLED_ONCE, a file: rank 1 is killed in step 5, when it has got its matrices."""
 
     is_doomed = False
 
@@ -154,7 +154,7 @@ def partners(job, loader):
         clip_grad_norm_(model.parameters(), 0.5)
         for optimizer in optimizers:
             optimizer.step()
-        if "WHOLE" in os.environ:
+        if "WHOLE" in os.environ and not job.member.engine.loop.is_catching_up:  # a replay exchanges nothing
             check_all_to_all(mesh["tp"], step)
         say(job, step)
     return model, *optimizers
@@ -284,7 +284,7 @@ def say(job, step):
         assert dist.get_rank() == 0, "libraries gather and save on torch's rank 0"
     if job.is_main:
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
-    Muon.is_doomed = "KILLED_ONCE" in os.environ and (job.rank, step.number) == (1, 2)
+    Muon.is_doomed = "KILLED_ONCE" in os.environ and (job.rank, step.number) == (1, 4)
     pause(step.number)
     if str(step.number) == os.environ.get("COMPLETE_AT"):
         await_members(job, 4)
