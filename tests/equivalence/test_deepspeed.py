@@ -107,6 +107,7 @@ def test_a_torn_checkpoint_of_deepspeed_is_stepped_over(
     assert losses(resumed) == pytest.approx({step: expected[step] for step in (11, 12)}, rel=1e-6)
 
 
+@pytest.mark.draw(2)
 @pytest.mark.parametrize("seed", [SEED, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(20))])
 def test_kills_hangs_leaves_and_joins(warm: Starter, folder: Path, expected: dict[int, float], seed: int) -> None:
     schedule = random_faults(seed, 4, STEPS, faults=4)

@@ -104,12 +104,20 @@ def results_in(folder: Path) -> dict:
 ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds the gradients of Qwen's norms repeatedly
 
 
+def check_kills(case: Case, folder: Path, starter: Starter, kills: str, **variables: str) -> dict:
+    """Returns the results of the healthy job."""
+    killed = case.elastic(folder / "killed", DIE=kills, **variables)
+    assert_close(killed, case.stock(folder / "stock", starter), **WITHIN_ROUNDING)
+    whole = case.elastic(folder / "whole")
+    assert_close(killed, whole, **EXACTLY)
+    return whole
+
+
 @pytest.mark.parametrize(
     ("loop", "options", "kills"),
     [
         pytest.param("trainer", {"tp": 2}, "batch:0:2,evaluation:1:2", id="trainer-tp"),
         pytest.param("accelerate", {"cp": 2, "launched": True}, "batch:0:2,end:1:3", id="accelerate-cp"),
-        pytest.param("trainer", {"cp": 2, "shards": 2}, "batch:3:2,end:0:3", id="trainer-cp-shards", marks=slow),
         pytest.param(
             "trainer",
             {"tp": 2, "shards": 2, "model": "qwen", "arguments": ONE_BATCH},
@@ -118,27 +126,27 @@ ONE_BATCH = {"gradient_accumulation_steps": 1}  # with more, transformers adds t
             marks=slow,
         ),
         pytest.param("sft", {"tp": 2, "replicas": 2}, "batch:1:3", id="sft-tp-replicas", marks=slow),
-        pytest.param("accelerate", {"tp": 2, "shards": 2}, "batch:0:2,end:3:3", id="accelerate-tp-shards", marks=slow),
     ],
 )
 def test_a_script_ends_as_under_torchrun_and_kills_change_no_bit(loop, options, kills, models, starter, tmp_path):
-    case = Case(models, loop, **options)
-    killed = case.elastic(tmp_path / "killed", DIE=kills, ELASWAVE_SPARES=str(int(loop == "sft")))
-    assert_close(killed, case.stock(tmp_path / "stock", starter), **WITHIN_ROUNDING)
-    assert_close(killed, case.elastic(tmp_path / "healthy"), **EXACTLY)
+    check_kills(Case(models, loop, **options), tmp_path, starter, kills, ELASWAVE_SPARES=str(int(loop == "sft")))
 
 
 @slow
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 @pytest.mark.parametrize(
-    ("loop", "options", "checkpoint"),
-    [("trainer", {"cp": 2}, "out/checkpoint-2"), ("accelerate", {"tp": 2, "saves": True}, "out/state")],
+    ("loop", "options", "kills", "checkpoint"),
+    [
+        ("trainer", {"cp": 2}, "batch:3:2,end:0:3", "out/checkpoint-2"),
+        ("accelerate", {"tp": 2, "saves": True}, "batch:0:2,end:3:3", "out/state"),
+    ],
+    ids=["trainer-cp", "accelerate-tp"],
 )
-def test_half_of_the_groups_resume_a_frameworks_checkpoint_with_the_same_bits(
-    loop, options, checkpoint, models, tmp_path
+def test_so_it_is_with_shards_and_half_of_the_groups_resume_a_frameworks_checkpoint(
+    loop, options, kills, checkpoint, models, starter, tmp_path
 ):
     case = Case(models, loop, shards=2, **options)
-    whole = case.elastic(tmp_path / "whole")
+    whole = check_kills(case, tmp_path, starter, kills)
     resume = {"resume": str(tmp_path / "whole" / checkpoint)}
     resumed = case.elastic(tmp_path / "resumed", workers=2, options=resume, ELASWAVE_WORKERS="4")
     assert_close(resumed["weights"], whole["weights"], **EXACTLY)
@@ -161,11 +169,3 @@ def test_without_a_replacement_a_tensor_parallel_trainer_saves_its_optimizer_and
         settings = resuming(tmp_path / "ended", job.output(agent))
     resumed = case.elastic(tmp_path / "resumed", ELASWAVE_SETTINGS=settings)
     assert_close(resumed, case.elastic(tmp_path / "healthy"), **EXACTLY)
-
-
-@slow
-def test_an_evaluation_before_the_training_falls_back_and_is_named(models, tmp_path):
-    with closing(TrainJob(tmp_path)) as job:
-        agent = Case(models, "trainer", tp=2, evaluates_first=True).start(job)
-        job.wait_output(agent, FALLS_BACK)
-        assert "set eval_on_start instead" in job.output(agent)

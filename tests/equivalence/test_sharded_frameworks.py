@@ -29,6 +29,7 @@ LAUNCHED = {
     "FSDP_STATE_DICT_TYPE": "SHARDED_STATE_DICT",
 }
 slow = pytest.mark.slow
+drawn = [slow, pytest.mark.draw(1)]
 
 
 @pytest.fixture(scope="module")
@@ -67,14 +68,14 @@ def train(
     [
         ("accelerate zero", "update 1 other, loss 4 main, state 6 other, end 8 other", "2 5 7"),
         ("lightning full", "update 1 other, evaluation 3 main, loss 5 other, evaluation 9 other", "2 4 7"),
-        pytest.param("accelerate fsdp1", "end 3 main, update 5 other, state 9 main", "4 7", marks=slow),
+        pytest.param("accelerate fsdp1", "end 3 main, update 5 other, state 9 main", "4 7", marks=drawn),
         pytest.param("accelerate zero2", "saved 2 main, state 3 main, asked 6 main, saved 9 main", "3 4 7", marks=slow),
-        pytest.param("accelerate variables", "loss 1 other, end 6 other, loss 9 main", "2 7", marks=slow),
-        pytest.param("lightning sharded", "end 3 other, update 4 main, end 9 main", "3 7", marks=slow),
-        pytest.param("lightning by_hand", "loss 2 main, evaluation 6 other", "4", marks=slow),
-        pytest.param("fabric full", "loss 2 other, end 3 main, end 7 other", "2 5", marks=slow),
+        pytest.param("accelerate variables", "loss 1 other, end 6 other, loss 9 main", "2 7", marks=drawn),
+        pytest.param("lightning sharded", "end 3 other, update 4 main, end 9 main", "3 7", marks=drawn),
+        pytest.param("lightning by_hand", "loss 2 main, evaluation 6 other", "4", marks=drawn),
+        pytest.param("fabric full", "loss 2 other, end 3 main, end 7 other", "2 5", marks=drawn),
         ("fabric sharded", "end 2 other, loss 7 main", "4"),
-        pytest.param("fabric by_hand", "end 6 other", "", marks=slow),
+        pytest.param("fabric by_hand", "end 6 other", "", marks=drawn),
     ],
 )
 def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(words, die, complete_at, warm, tmp_path):
@@ -108,6 +109,7 @@ def test_a_script_survives_failures_and_resumes_with_the_bits_of_one_process(wor
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("words", ["accelerate zero", "lightning full", "fabric full"])
 @pytest.mark.parametrize("step", [4, 5])
 def test_survivors_that_wait_for_the_replacement_have_the_bits_of_one_process(words, step, warm, tmp_path):

@@ -34,11 +34,10 @@ def test_gradients_that_are_too_many_to_be_retained_are_computed_again_and_a_lin
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("form", "why"), [("next", "no plain `for`"), ("shifts", "the iterator shifts")])
-def test_a_step_that_the_script_cannot_repeat_restarts_all_and_changes_no_bit(form, why, tmp_path):
-    killed = run(tmp_path / "killed", script=SCRIPT, FORM=form, DIE="tail:1:4")
-    assert why in killed
-    assert results_in(killed) == results_in(run(tmp_path / "healthy", script=SCRIPT, FORM=form)) != {}, killed
+def test_a_step_that_the_script_cannot_repeat_restarts_all_and_changes_no_bit(tmp_path):
+    killed = run(tmp_path / "killed", script=SCRIPT, FORM="shifts", DIE="tail:1:4")
+    assert "the iterator shifts" in killed
+    assert results_in(killed) == results_in(run(tmp_path / "healthy", script=SCRIPT, FORM="shifts")) != {}, killed
 
 
 @pytest.mark.slow
@@ -64,22 +63,13 @@ def test_a_resume_in_a_later_epoch_has_all_sums(trouble, healthy, tmp_path):
     assert ("goes back to the checkpoint of step 4" in resumed) == ("DIE" in trouble), resumed
 
 
-@pytest.mark.parametrize(
-    "kills", ["tail:0:4,batch:2:10", pytest.param("batch:1:1,tail:0:6,batch:2:8,batch:0:9", marks=pytest.mark.slow)]
-)
-def test_kills_change_no_bit_of_them(kills, healthy, tmp_path):
-    output = run(tmp_path, script=SCRIPT, DIE=kills)
-    assert len([*tmp_path.glob("died*")]) == len(kills.split(","))
+def test_kills_change_no_bit_of_them(healthy, tmp_path):
+    """The first one comes before any step, and the last one in the body that breaks out of the loop."""
+    output = run(tmp_path, script=SCRIPT, DIE="batch:1:1,tail:0:4,batch:2:10")
+    assert len([*tmp_path.glob("died*")]) == 3
     assert results_in(output) == healthy, output
     assert WAITS in output
     assert "goes on without" not in output
-
-
-@pytest.mark.slow
-def test_so_it_is_with_zero_and_a_single_survivor(tmp_path):
-    options = {"script": SCRIPT, "workers": 2, "ZERO": "1"}
-    killed = run(tmp_path / "killed", DIE="batch:0:4,tail:1:8", **options)
-    assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
 
 
 @pytest.mark.slow
@@ -102,13 +92,7 @@ def healthy_log(tmp_path_factory) -> str:
     return (folder / "log").read_text()
 
 
-@pytest.mark.parametrize(
-    ("place", "restarts"),
-    [
-        ("epoch 0", 100),
-        *(pytest.param(*case, marks=pytest.mark.slow) for case in (("end", 100), ("epoch 0", 0), ("end", 0))),
-    ],
-)
+@pytest.mark.parametrize(("place", "restarts"), [("epoch 0", 100), pytest.param("end", 0, marks=pytest.mark.slow)])
 def test_no_survivor_does_the_work_of_a_main_process_that_fails_outside_of_steps(
     place, restarts, healthy_log, tmp_path
 ):

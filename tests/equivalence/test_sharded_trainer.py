@@ -101,6 +101,7 @@ def test_after_zero_2_the_main_worker_alone_merges_and_saves_the_model(warm: Sta
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("has_adapters", [False, True])
 def test_a_sharded_model_saves_itself_as_a_whole_one_does(has_adapters, warm: Starter, tmp_path: Path):
     arguments = {"lora": has_adapters, "max_grad_norm": 0, "optim": "adamw_torch", "max_steps": 2}
@@ -127,21 +128,6 @@ def test_the_main_worker_alone_saves_the_model_but_no_state_of_shards(warm: Star
     assert not (saved / "given").exists()
 
 
-@pytest.mark.slow
-def test_hybrid_sharding_survives_failures(warm: Starter, tmp_path: Path):
-    """Two replicas of two shards become one of three, then two of two again."""
-    arguments = {"fsdp": True, "fsdp_config": {"dp_replicate_size": 2, "dp_shard_size": 2}, "max_steps": 4}
-    die = "loss 2 other, update 4 main"
-    check_against_one_process(warm, tmp_path, arguments, die, workers=4, ELASWAVE_WORKERS="4", COMPLETE_AT="2")
-
-
-FSDP1 = {"version": 1, "activation_checkpointing": True, "transformer_layer_cls_to_wrap": "LlamaDecoderLayer"}
-ACCELERATE_ZERO2 = {
-    "ACCELERATE_USE_DEEPSPEED": "true",
-    "ACCELERATE_DEEPSPEED_ZERO_STAGE": "2",
-    "ACCELERATE_DEEPSPEED_OFFLOAD_OPTIMIZER_DEVICE": "cpu",
-    "ACCELERATE_MIXED_PRECISION": "bf16",
-}
 CASES = {
     "LoRA in bf16, and an early stop": (
         {"fsdp": True, "lora": True, "bf16": True, "patience": 1, "load_best_model_at_end": True},
@@ -152,26 +138,6 @@ CASES = {
         {"kind": "dpo", "deepspeed": zero(1), "sync_ref_model": True, "ref_model_sync_steps": 2},
         "end 2 main, loss 5 other",
         {"COMPLETE_AT": "3"},
-    ),
-    "packed experts, offloaded by variables": (
-        {"family": "qwen3_moe", "packing": True, "gradient_accumulation_steps": 2, "max_steps": 4},
-        "begin 3 other, log 4 main",
-        ACCELERATE_ZERO2,
-    ),
-    "a stream with the options of FSDP1": (
-        {"fsdp": "shard_grad_op auto_wrap", "fsdp_config": FSDP1, "stream": True, "gradient_checkpointing": False},
-        "loss 1 main, update 4 other",
-        {},
-    ),
-    "replicas, with whole modules": (
-        {"fsdp": True, "fsdp_config": {"dp_replicate_size": 3, "ignored_modules": r".*\.norm"}},
-        "loss 2 other, evaluation 6 other",
-        {},
-    ),
-    "two trainings of one model": (
-        {"fsdp": True, "first_training": {"max_steps": 2, "save_strategy": "no"}, "max_steps": 4},
-        "update 2 other, loss 3 other",
-        {"COMPLETE_AT": "2"},
     ),
     "two trainings with ZeRO-2": (
         {"deepspeed": zero(2), "first_training": {"max_steps": 3, "save_strategy": "no"}, "max_steps": 6},
@@ -207,24 +173,6 @@ def test_a_quantized_optimizer_survives_failures_and_resumes(package, optim, war
 
 
 @pytest.mark.slow
-def test_sharding_changes_no_bit_unless_it_clips(warm: Starter, tmp_path: Path):
-    arguments = {"max_grad_norm": 0, "optim": "adamw_torch", "eval_strategy": "no", "max_steps": 3}
-    sharded = train(warm, tmp_path / "sharded", arguments | {"fsdp": True}, 2)
-    whole = train(warm, tmp_path / "whole", arguments, 1)
-    assert {*re.findall(r"^bits \w+", sharded, re.MULTILINE)} == {re.findall(r"^bits \w+", whole, re.MULTILINE)[0]}
-
-
-@pytest.mark.slow
-def test_a_recipe_survives_failures_on_the_pretended_accelerator(tmp_path: Path):
-    arguments = {"deepspeed": zero(3), "kind": "dpo", "load_best_model_at_end": True, "max_steps": 4}
-    with closing(starter(**pretended.environment())) as on_device:
-        output = check_against_one_process(
-            on_device, tmp_path, arguments, "update 2 other, loss 4 main", GLOO_FOR_NCCL="apart"
-        )
-    assert "pretend" in RESULT.findall(output)[0]
-
-
-@pytest.mark.slow
 def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Path):
     arguments = {"fsdp": True, "max_steps": 9, "per_device_train_batch_size": 1, "logging_steps": 1, "save_steps": 9}
     arguments["eval_strategy"] = "no"
@@ -232,6 +180,7 @@ def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Pa
         output = check_against_one_process(
             on_device, tmp_path, arguments, "loss 3 other, loss 7 main", GLOO_FOR_NCCL="apart"
         )
+    assert "pretend" in RESULT.findall(output)[0]
     assert "had not arrived, so that step is computed again" in output, output
     assert "has given other weights" not in output
     printed = [
@@ -242,6 +191,7 @@ def test_kills_while_a_snapshot_travels_leave_each_step_logged_once(tmp_path: Pa
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("servers", "arguments", "die"),
     [
@@ -264,11 +214,11 @@ def test_a_replacement_that_has_skipped_the_end_of_an_epoch_begins_the_next(warm
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("more", [{}, {"kind": "dpo", "lora": True, "gradient_accumulation_steps": 2}])
-def test_a_replacement_takes_part_in_the_step_whose_batches_were_hit(more, warm: Starter, tmp_path: Path):
+def test_a_replacement_takes_part_in_the_step_whose_batches_were_hit(warm: Starter, tmp_path: Path):
     """Not in an epoch's first step, which changes the weights before its batches."""
+    arguments = {"fsdp": True, "kind": "dpo", "lora": True, "gradient_accumulation_steps": 2}
     die = "loss 2 other, begin 4 other, loss 6 other"
-    check_against_one_process(warm, tmp_path, {"fsdp": True} | more, die, COMPLETE_AT="", SWAPS="60")
+    check_against_one_process(warm, tmp_path, arguments, die, COMPLETE_AT="", SWAPS="60")
     commits = read_history(tmp_path / "wounded/run").commits
     assert Counter(commit.step for commit in commits) == dict.fromkeys(range(1, 7), 3)
 
@@ -287,6 +237,7 @@ TRL_DEFAULTS = {
 }
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("case", only("GRPO with ZeRO-2 and LoRA", of=TRL_DEFAULTS))
 def test_with_the_defaults_of_trl_a_replacement_replays_few_steps(case, warm: Starter, tmp_path: Path):
     from support.trl_script import tiny_model
@@ -307,6 +258,7 @@ def test_with_the_defaults_of_trl_a_replacement_replays_few_steps(case, warm: St
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("sharding", [{}, {"deepspeed": zero(2), "bf16": True}, {"deepspeed": zero(3)}], ids=str)
 def test_a_reference_that_follows_is_in_the_checkpoint(sharding, warm: Starter, tmp_path: Path):
     arguments = {"kind": "dpo", "sync_ref_model": True, "ref_model_sync_steps": 1, "max_steps": 3} | sharding

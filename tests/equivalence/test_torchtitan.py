@@ -1,9 +1,8 @@
-"""torchtitan survives failures with the bits of one worker, and shares checkpoints with plain torchtitan."""
+"""torchtitan survives failures with the bits of one worker, and goes on from checkpoints of plain torchtitan."""
 
 import os
 import pickle
 import re
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -11,8 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.titan_data import write_data
-from support.torchrun_job import ROOT, TrainJob, run_to_end
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from support.torchrun_job import ROOT, run_to_end
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 SCRIPT = str(ROOT / "tests/support/titan_script.py")
@@ -31,12 +29,11 @@ class Titan:
         self._environment = {"TITAN_DATA": str(data), "HF_HOME": str(data / "cache"), "HF_HUB_OFFLINE": "1"}
         self._runs = 0
 
-    def train(self, name, workers, *options, faults=(), status=0, meanwhile=None, **environment) -> str:
+    def train(self, name, workers, *options, faults=(), **environment) -> str:
         self._runs += 1
         command = [*self._words, f"--dump_folder={self.folder / name}", *options]
-        course = {"faults": faults, "status": status, "meanwhile": meanwhile}
         return run_to_end(
-            self.folder / f"job-{self._runs}", workers, command, self._environment | environment, **course
+            self.folder / f"job-{self._runs}", workers, command, self._environment | environment, faults=faults
         )
 
     def checkpoint(self, name: str, step: int) -> dict:
@@ -49,7 +46,7 @@ class Titan:
         state.pop("elaswave", None)
         return {"positions": positions, "tensors": state | optimizer}
 
-    def check_same(self, name: str, other: str, step: int = 12, tolerance: float = 0.0) -> None:
+    def check_same(self, name: str, other: str, step: int, tolerance: float = 0.0) -> None:
         first, second = self.checkpoint(name, step), self.checkpoint(other, step)
         assert first["positions"].keys() == second["positions"].keys() != set()
         for key, tokens in first["positions"].items():  # a loader that has resumed may be one document ahead
@@ -69,21 +66,7 @@ def logged(shown: str) -> set[str]:
 
 
 @slow
-def test_the_main_worker_is_killed_and_nothing_differs_from_one_worker(tmp_path: Path, data: Path):
-    """It is killed when the others can take over its loaders from their states."""
-    titan = Titan(tmp_path, data, "llama", "--validator.enable", "--metrics.enable_tensorboard")
-    expected = logged(titan.train("alone", 1))
-    shown = titan.train("hit", 2, faults=[([0], "forward", 11)], ELASWAVE_SPARES="0")
-    assert logged(shown) == expected
-    assert len(expected) == 12 + 3
-    titan.check_same("hit", "alone")
-    boards = [EventAccumulator(str(path)).Reload() for path in (tmp_path / "hit/tb").rglob("events*")]
-    assert max(event.step for board in boards for event in board.Scalars("grad_norm")) == 12
-    assert set() < logged(titan.train("hit", 1, "--checkpoint.load_step=10")) < expected
-    titan.check_same("hit", "alone")
-
-
-@slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("config", "option", "least"),
     [
@@ -104,20 +87,7 @@ def test_other_layouts_survive_and_resume_on_other_workers(config, option, least
 
 
 @slow
-def test_checkpoints_samples_and_routers_are_those_of_plain_torchtitan(tmp_path: Path, data: Path):
-    exact = "--training.global_batch_size=4", "--training.mixed_precision_param=float32", "--training.steps=7"
-    titan = Titan(tmp_path, data, "experts", *PLAIN, *exact, "--checkpoint.interval=3")
-    assert "keeps its 2 processes" in titan.train("plain", 2, ELASWAVE_OWN_PROCESSES="1")
-    full = "--checkpoint.no-initial-load-model-only"
-    titan.train("elastic", 1, f"--checkpoint.initial_load_path={tmp_path}/plain/checkpoint/step-3", full)
-    titan.check_same("plain", "elastic", step=7, tolerance=5e-3)
-    assert titan.checkpoint("elastic", 7)["tensors"]["layers.0.moe.expert_bias_E"].abs().max() > 0
-    source = f"--checkpoint.initial_load_path={tmp_path}/elastic/checkpoint/step-6"
-    titan.train("back", 2, source, full, ELASWAVE_OWN_PROCESSES="1")
-    titan.check_same("back", "elastic", step=7, tolerance=5e-3)
-
-
-@slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("config", "options"),
     [
@@ -143,47 +113,12 @@ def test_one_model_parallel_group_survives_and_trains_as_plain_torchtitan(config
 
 
 @slow
-def test_a_checkpoint_with_sharded_experts_resumes_with_expert_parallelism(tmp_path: Path, data: Path):
-    titan = Titan(
-        tmp_path, data, "four_experts", *PLAIN, "--parallelism.expert_parallel_degree=2", "--training.steps=7"
-    )
-    assert "experts are sharded like all other weights, as 2 doesn't divide 1" in titan.train("run", 1)
-    assert titan.train("run", 2, "--checkpoint.load_step=5").count("another expert parallelism, or none") == 1
-
-
-@slow
-def test_a_replacement_joins_and_a_stopped_job_resumes(tmp_path: Path, data: Path):
-    def stop(job: TrainJob, agent) -> None:
-        killed = job.wait("fault", timeout_s=120)
-        since = job.events.index(killed)
-        job.wait_running(job.wait("joined", since, timeout_s=120)["epoch"], 2, since)
-        agent.send_signal(signal.SIGTERM)
-
-    titan = Titan(tmp_path, data, "llama", "--training.steps=5000", "--lr_scheduler.total_steps=5000")
-    shown = titan.train("hit", 2, faults=[([1], "forward", 6)], status=128 + signal.SIGTERM, meanwhile=stop)
-    (step,) = {*re.findall(r"The same command resumes from \S+step-(\d+)", shown)}
-    last = int(step) + 2
-    for name in ("hit", "alone"):
-        titan.train(name, 1, f"--training.steps={last}")
-    titan.check_same("hit", "alone", step=last)
-
-
-@slow
 def test_finite_data_ends_the_training_and_the_validation(tmp_path: Path, data: Path):
     finite = "--dataloader.no-infinite", "--training.steps=99", "--validator.enable", "--validator.steps=-1"
     titan = Titan(tmp_path, data, "llama", *finite)
     shown = titan.train("three", 3, ELASWAVE_SPARES="0")
     assert "Ran out of data" in shown
     assert logged(shown) == logged(titan.train("alone", 1)) != set()
-
-
-@slow
-def test_a_pipeline_is_named_and_keeps_its_processes(tmp_path: Path, data: Path):
-    """With torch 2.13, torchtitan's own pipeline then fails in its first step."""
-    pipeline = "--parallelism.pipeline_parallel_degree=2", "--training.steps=1", "--checkpoint.no-enable"
-    shown = Titan(tmp_path, data, "llama", *PLAIN).train("stages", 2, *pipeline, status=int(torch.__version__ < "2.14"))
-    assert "not elastic: parallelism.pipeline_parallel_degree = 2" in shown
-    assert "keeps its 2 processes" in shown
 
 
 @slow

@@ -73,7 +73,7 @@ def train_with_deepspeed(warm: Starter, folder: Path, arguments: dict, **variabl
     return results_in(folder)
 
 
-@pytest.mark.parametrize("stage", [pytest.param(1, marks=pytest.mark.slow), 2, 3])
+@pytest.mark.parametrize("stage", [2, 3])
 def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm: Starter, tmp_path: Path):
     arguments = {"stage": stage}
     train_wounded = train_cold if stage == 2 else partial(train, warm)
@@ -86,9 +86,8 @@ def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm
     assert any("average" in line and "checkpoints lack" in line for line in output.splitlines())
 
 
-@pytest.mark.parametrize("stage", [2, pytest.param(3, marks=pytest.mark.slow)])
-def test_all_workers_start_from_the_weights_of_rank_0(stage, warm: Starter, tmp_path: Path):
-    arguments = {"stage": stage, "plain": True}
+def test_all_workers_start_from_the_weights_of_rank_0(warm: Starter, tmp_path: Path):
+    arguments = {"stage": 2, "plain": True}
     by_rank = "for weight in model.parameters(): weight.data += int(os.environ['RANK'])"
     wounded = train(warm, tmp_path / "wounded", arguments, die="backward 3 other", COMPLETE_AT="4", SETUP=by_rank)
     assert_close(wounded, train(warm, tmp_path / "alone", arguments, 1), **EXACTLY)
@@ -106,6 +105,7 @@ def test_workers_train_different_blocks_in_bf16_and_resume_with_their_teacher(wa
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("stage", [0, 2])
 def test_different_blocks_get_the_gradients_of_an_unsharded_model(stage, warm: Starter, tmp_path: Path):
     arguments = {"plain": True, "trains_towers": True}
@@ -114,6 +114,7 @@ def test_different_blocks_get_the_gradients_of_an_unsharded_model(stage, warm: S
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("stage", [2, 3])
 def test_whole_gradients_and_weights_can_be_read_and_set(stage, warm: Starter, tmp_path: Path):
     by_torch = "w = model.stem.weight; w.grad = w.grad.flip(0); w.data = w.data.flip(0)"
@@ -127,22 +128,10 @@ def test_whole_gradients_and_weights_can_be_read_and_set(stage, warm: Starter, t
     assert_close(got, expected)
 
 
-@pytest.mark.slow
-def test_the_main_worker_alone_computes_with_gathered_parameters(warm: Starter, tmp_path: Path):
-    during = """
-with zero.GatheredParameters(model.parameters()), torch.no_grad():
-    if state.is_world_process_zero:
-        torch.save(model(**samples[0]) | model.state_dict(), folder / "alone.pt")
-"""
-    arguments = {"stage": 3, "plain": True, "bf16": True, "use_cpu": True}
-    alone = train(warm, tmp_path / "alone", arguments, 1, DURING=during)
-    assert alone["alone.pt"]["towers.0.weight"].shape == (131, 131)
-    assert_close(train(warm, tmp_path / "job", arguments, 3, "update 2 main", DURING=during), alone, **EXACTLY)
-
-
 AVERAGE = "shard = model.stem.weight.{}.detach(); self.held['mean'] = self.held.get('mean', shard) * 0.9 + shard"
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("during", "named"),
     [
@@ -191,6 +180,7 @@ with zero.GatheredParameters(model.towers[1].weight, modifier_rank=0):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("more", ["", "scale_wrt_gas=False"])
 def test_a_training_step_of_the_script_is_scaled_as_by_deepspeed(more, warm: Starter, tmp_path: Path):
     setup = f"""

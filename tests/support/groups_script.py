@@ -106,8 +106,6 @@ def with_trainer():
     else:
         kind = type("CountingTrainer", (Counting, Trainer), {"__module__": __name__})
         trainer = kind(model, TrainingArguments(**arguments), compute_metrics=describe_predictions, **data)
-    if OPTIONS.get("evaluates_first"):
-        trainer.evaluate()
     trainer.train(OPTIONS.get("resume"))
     final = trainer.evaluate()
     own_sums = trainer.accelerator.gather(torch.tensor([trainer.own_sum])).tolist()

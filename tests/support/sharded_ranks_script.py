@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator, DeepSpeedPlugin, FullyShardedDataParallelPlugin
+from accelerate import Accelerator, FullyShardedDataParallelPlugin
 from support.library import Meter
 from torch import nn
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
@@ -42,11 +42,9 @@ def say(key, value):
 
 if os.environ.get("STAYS_AWAY") and any(Path().glob("died*")):
     signal.pause()
-if os.environ.get("ZERO"):
-    plugin = {"deepspeed_plugin": DeepSpeedPlugin(zero_stage=2)}
-else:
-    plugin = {"fsdp_plugin": FullyShardedDataParallelPlugin(auto_wrap_policy=ModuleWrapPolicy({nn.Linear}))}
-accelerator = Accelerator(cpu=True, gradient_accumulation_steps=int(os.environ.get("ACCUMULATE", "2")), **plugin)
+plugin = FullyShardedDataParallelPlugin(auto_wrap_policy=ModuleWrapPolicy({nn.Linear}))
+accumulated = int(os.environ.get("ACCUMULATE", "2"))
+accelerator = Accelerator(cpu=True, gradient_accumulation_steps=accumulated, fsdp_plugin=plugin)
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1), nn.Linear(8, 4))
 optimizer = torch.optim.Adam(model.parameters(), 0.01)

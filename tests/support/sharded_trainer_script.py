@@ -1,7 +1,7 @@
 """An unedited script of TRL's SFTTrainer or DPOTrainer that asks for FSDP or ZeRO. Prints its bits and its log.
 
 Its argument is JSON for `make_trainer`. `DIE="loss 3 other, write 4 main"` names places, steps and workers, as for
-`trl_script.py`; the other places are `begin`, `update`, `end`, `evaluation` and `log`.
+`trl_script.py`; the other places are `begin`, `update`, `end` and `evaluation`.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from pathlib import Path
 
 import torch
 from datasets import Dataset, disable_progress_bars
-from support.replaced import await_members, fill_device
+from support.replaced import await_members
 from support.trl_script import die, log_of
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
@@ -80,8 +80,6 @@ class Places(TrainerCallback):
 
     def on_step_begin(self, *_, **__):
         reach("begin", 1)
-        if f"{trainer.state.global_step + 1}" == os.environ.get("FULL_AT"):
-            fill_device(trainer.job)
         if "STALLED_SAVE" in os.environ:
             trainer.job.member.engine.loop.saver.wait()
 
@@ -97,9 +95,6 @@ class Places(TrainerCallback):
 
     def on_prediction_step(self, *_, **__):
         reach("evaluation")
-
-    def on_log(self, *_, **__):
-        reach("log")
 
 
 @torch.no_grad()
@@ -143,7 +138,7 @@ def text_of(row):
     return "".join(f" w{word}" for word in row) + " "
 
 
-def make_trainer(kind="sft", family="llama", model=None, lora=False, stream=False, patience=0, **arguments):
+def make_trainer(kind="sft", family="llama", model=None, lora=False, patience=0, **arguments):
     words = Tokenizer(models.WordLevel({f"w{number}": number for number in range(WORDS)}, unk_token="w0"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     rows = [[2 + (at * (1 + row % 3) + row) % (WORDS - 2) for at in range(8 + row % 7)] for row in range(22)]
@@ -162,7 +157,7 @@ def make_trainer(kind="sft", family="llama", model=None, lora=False, stream=Fals
     return (DPOTrainer if kind == "dpo" else SFTTrainer)(
         model or tiny_model(family),
         args=config,
-        train_dataset=data.to_iterable_dataset() if stream else data,
+        train_dataset=data,
         eval_dataset=data.select(range(8)),
         processing_class=Words(tokenizer_object=words, pad_token="w0", eos_token="w1", bos_token="w1"),
         **more,
