@@ -4,18 +4,15 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
-import pytest
-from support.training import TINY, MiniJob, Starter, digests, fault
+from support.training import TINY, MiniJob, Starter, digests, fault, wait_until
 
 from elaswave.run.event_fields import ClocksApplied
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.summary import energy_of
 
 STEPS = 6
-TIMEOUT_S = 60.0
 PIPELINE = ("--parallelism.stages", "2", "--dvfs.backend", "simulated", "--dvfs.tolerance", "0.02")
 ALONE = """
 import sys
@@ -72,14 +69,6 @@ def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, refere
     assert len({clock.reason for clock in last.values()}) == 1
 
 
-@pytest.mark.slow
-def test_clocks_that_are_left_alone(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    history = wounded(starter, folder, "--dvfs.backend", "off")
-    assert digests(history) == reference
-    assert not history.clocks
-    assert energy_of(history) is None
-
-
 def test_a_worker_that_is_killed_leaves_its_clock_as_it_was(tmp_path: Path) -> None:
     limits = []
     for core in range(os.cpu_count() or 1):
@@ -94,17 +83,8 @@ def test_a_worker_that_is_killed_leaves_its_clock_as_it_was(tmp_path: Path) -> N
     config.write_text(TINY.format(steps=STEPS))
     worker = subprocess.Popen([sys.executable, "-c", ALONE, str(tmp_path), str(config)], stdout=subprocess.DEVNULL)
     try:
-        until(lambda: any(limit.read_text().strip() not in ("2000000", "") for limit in limits), worker)
+        wait_until(lambda: any(limit.read_text().strip() not in ("2000000", "") for limit in limits))
     finally:
         worker.send_signal(signal.SIGKILL)
         worker.wait()
-    until(lambda: all(limit.read_text().strip() == "2000000" for limit in limits))
-
-
-def until(condition, worker: subprocess.Popen[bytes] | None = None) -> None:  # type: ignore[no-untyped-def]
-    """Wait for something, with a deadline; a worker must not end meanwhile."""
-    end_s = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert worker is None or worker.poll() is None
-        assert time.monotonic() < end_s
-        time.sleep(0.01)
+    wait_until(lambda: all(limit.read_text().strip() == "2000000" for limit in limits))

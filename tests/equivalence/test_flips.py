@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import every_second
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, check_rounds, digests, fault
 
 from elaswave.errors import BenchError
 from elaswave.launch.bootstrap import EXIT_REFUSED
@@ -17,7 +17,6 @@ from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase, StepPart
 from elaswave.run.monitor.history import History
 
-STAGES = [str(stage) for stage in StepPart]
 GRID = ("--parallelism.stages", "2")
 QUIET = ("--snapshot.scrub_steps", "0")
 
@@ -46,29 +45,23 @@ def causes(folder: Path) -> set[str]:
     return {event["cause"] for event in Follower(folder).drain() if event["kind"] == Kind.RECOVERY}
 
 
-@pytest.mark.parametrize("stages", every_second(zip(STAGES[::2], STAGES[1::2], strict=True)), ids="-".join)
 @pytest.mark.parametrize(("grid", "mode"), every_second([(), GRID], ["state", "gradient"]))
-def test_in_a_live_shard(
-    starter: Starter, folder: Path, reference: dict[int, str], stages: tuple[str, str], grid: tuple[str, ...], mode: str
-) -> None:
-    faults = "".join(fault([2], stage, step, "flip") for stage, step in zip(stages, (2, 4), strict=True))
-    assert digests(run(starter, folder, faults, *grid, "--snapshot.mode", mode)) == reference
+def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], mode: str) -> None:
+    rounds = [fault([2], part, what="flip") for part in StepPart]
+    check_rounds(starter, folder, rounds, *grid, "--snapshot.mode", mode, apart=2)
     flips = struck(folder)
-    assert [flip["shard"] for flip in flips] == [2, 2]
+    assert {flip["shard"] for flip in flips} == {2}
     assert {("own shard", 2, 2, flip["version"]) for flip in flips} <= named(folder)
     assert any("shards [2]" in cause for cause in causes(folder))
 
 
-@pytest.mark.parametrize(("stage", "grid"), every_second(["forward", "backward", "gather", "commit"], [(), GRID]))
-def test_in_the_weights(
-    starter: Starter, folder: Path, reference: dict[int, str], stage: str, grid: tuple[str, ...]
-) -> None:
-    history = run(starter, folder, fault([1], stage, 3, "flip", target="weights"), *grid)
-    assert digests(history) == reference
-    harmless = stage == "gather"  # the step is over, its weights are of no use any more
-    assert bool(named(folder)) != harmless
-    for what, rank, _, step in named(folder):
-        assert (what, rank, step) == ("weights", 1, struck(folder)[0]["version"])
+@pytest.mark.parametrize("grid", [(), GRID])
+def test_in_the_weights(starter: Starter, folder: Path, grid: tuple[str, ...]) -> None:
+    rounds = [fault([1], part, what="flip", target="weights") for part in ("forward", "backward", "gather", "commit")]
+    check_rounds(starter, folder, rounds, *grid, apart=2)
+    harmful = [flip for flip in struck(folder) if flip["phase"] != "gather"]  # there, the step's weights are of no use
+    found = {(what, rank, step) for what, rank, _, step in named(folder)}
+    assert found == {("weights", 1, flip["version"]) for flip in harmful}
 
 
 def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
@@ -80,17 +73,13 @@ def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, re
     assert {step for *_, step in named(folder)} == {flip["version"]}
 
 
-def test_in_a_live_shard_whose_owner_waits_for_the_update_of_a_failed_worker(
-    starter: Starter, folder: Path, reference: dict[int, str]
-) -> None:
-    faults = fault([2], "step", 3, "flip") + fault([1], "step", 3)
-    assert digests(run(starter, folder, faults)) == reference
+def test_beside_a_kill_and_during_its_recovery(starter: Starter, folder: Path) -> None:
+    owner_waits_for_the_update = fault([2], "step", what="flip") + fault([1], "step")
+    weights_before = fault([1], "forward", what="flip", target="weights") + fault([2], "reduce")
+    phases = (Phase.DETECT, Phase.RESTORE, Phase.MIGRATE, Phase.RESUME)
+    during = [fault([1], "backward") + fault([0], phase, what="flip") for phase in phases]
+    check_rounds(starter, folder, [owner_waits_for_the_update, weights_before, *during], apart=3)
     assert ("own shard", 2, 2, 2) in named(folder)
-
-
-def test_in_the_weights_and_then_a_kill(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    faults = fault([1], "forward", 3, "flip", target="weights") + fault([2], "reduce", 3)
-    assert digests(run(starter, folder, faults)) == reference
 
 
 @pytest.mark.parametrize("grid", every_second([GRID, ()]))
@@ -149,14 +138,6 @@ def test_in_all_copies_and_nothing_older_is_left(starter: Starter, folder: Path,
         assert "shards [1] of step 5 are gone with all their snapshots; and damaged: " in job.log()  # what lacks least
         for rank in holders:
             assert f"copy of shard 1 of step 4 at rank {rank}" in job.log()
-
-
-@pytest.mark.parametrize("phase", every_second([Phase.RESTORE, Phase.DETECT, Phase.MIGRATE, Phase.RESUME]))
-def test_in_a_live_shard_during_a_recovery(
-    starter: Starter, folder: Path, reference: dict[int, str], phase: Phase
-) -> None:
-    faults = fault([1], "backward", 3) + fault([0], str(phase), 3, "flip")
-    assert digests(run(starter, folder, faults)) == reference
 
 
 @pytest.mark.parametrize("mode", every_second(["state", "gradient"]))

@@ -4,63 +4,38 @@ The job finishes, and every step has the bits of the run of one worker that nobo
 """
 
 import tomllib
+from itertools import cycle
 from pathlib import Path
 
 import pytest
-from support.combinations import every_second
-from support.training import MiniJob, Starter, as_soon_as, digests, fault
+from support.combinations import only
+from support.training import HELD_S, PATIENT, MiniJob, Starter, as_soon_as, check_rounds, digests, fault
 
 from elaswave.config import SnapshotMode
 from elaswave.faults.orders import release
 from elaswave.run.events import Phase, StepPart
-from elaswave.run.monitor.history import History
 
-STAGES = [str(stage) for stage in StepPart]
-PHASES = [str(phase) for phase in Phase]
 WORKERS = 4
-HELD_S = 150
-"""Longer than a busy machine takes to bring three workers back."""
 
 
-def run(starter: Starter, folder: Path, faults: str, **options: object) -> History:
-    with MiniJob(starter, folder, faults=faults, **options) as job:  # type: ignore[arg-type]
-        history = job.wait()
-        assert len(history.faults) == faults.count("[[fault]]") or "ranks = [1, 2]" in faults
-        return history
+@pytest.mark.parametrize("ranks", only((0, 2), of=[(0, 2), (2, 0)]), ids=str)
+def test_one_worker_in_every_part_of_a_step(starter: Starter, folder: Path, ranks: tuple[int, int]) -> None:
+    rounds = [fault([rank], part) for part, rank in zip(StepPart, cycle(ranks))]
+    check_rounds(starter, folder, rounds, apart=3)
 
 
-def check(history: History, reference: dict[int, str]) -> None:
-    assert digests(history) == reference
+def test_two_at_once(starter: Starter, folder: Path) -> None:
+    """One that hears of the other's death before its own is spared."""
+    check_rounds(starter, folder, [fault([1, 2], part, until=3) for part in ("backward", "vote", "gather", "snapshot")])
 
 
-def test_healthy_run_of_four(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    check(run(starter, folder, ""), reference)
-
-
-@pytest.mark.parametrize("ranks", [(0, 2), pytest.param((2, 0), marks=pytest.mark.slow)])
-@pytest.mark.parametrize("stages", zip(STAGES[::2], STAGES[1::2], strict=True), ids="-".join)
-def test_one_worker_and_later_another_in_every_part_of_a_step(
-    starter: Starter, folder: Path, reference: dict[int, str], stages: tuple[str, str], ranks: tuple[int, int]
-) -> None:
-    check(run(starter, folder, fault([ranks[0]], stages[0], 2) + fault([ranks[1]], stages[1], 4)), reference)
-
-
-@pytest.mark.parametrize("stage", every_second(STAGES[1::2]))
-def test_two_at_once(starter: Starter, folder: Path, reference: dict[int, str], stage: str) -> None:
-    check(run(starter, folder, fault([1, 2], stage)), reference)
-
-
-@pytest.mark.parametrize(
-    ("victims", "stage", "mode"),
-    every_second([[2], [1, 2]], [StepPart.SNAPSHOT, StepPart.FORWARD, StepPart.BACKWARD], SnapshotMode),
-)
-def test_a_committed_step_is_never_computed_again(
-    starter: Starter, folder: Path, reference: dict[int, str], victims: list[int], stage: str, mode: str
-) -> None:
+@pytest.mark.parametrize("mode", SnapshotMode)
+def test_a_committed_step_is_never_computed_again(starter: Starter, folder: Path, mode: str) -> None:
     """At the first of these points, the new state of the victims has not been sent to anybody."""
-    history = run(starter, folder, fault(victims, stage, 4), overrides=["--snapshot.mode", mode])
-    check(history, reference)
-    assert {one.step for one in history.recovered if one.lost} == {3}
+    rounds = [fault(ranks, part, until=3) for ranks in ([2], [1, 2]) for part in ("snapshot", "forward", "backward")]
+    history = check_rounds(starter, folder, rounds, f"--snapshot.mode={mode}")
+    committed = {kill.step - 1 for kill in history.faults if kill.what == "kill"}
+    assert {one.step for one in history.recovered if one.lost} == committed
 
 
 def test_a_step_that_a_recovery_commits_has_all_its_copies(
@@ -68,20 +43,24 @@ def test_a_step_that_a_recovery_commits_has_all_its_copies(
 ) -> None:
     """The second victim has the only copy of the first one's shard, and is lost before the next vote."""
     faults = fault([1], "commit", 3) + fault([2], "forward", 4)
-    check(run(starter, folder, faults, replace=False, overrides=["--snapshot.copies", "1"]), reference)
+    with MiniJob(starter, folder, faults=faults, replace=False, overrides=["--snapshot.copies=1"]) as job:
+        history = job.wait()
+    assert digests(history) == reference
+    assert len(history.faults) == 2
 
 
-@pytest.mark.parametrize(("phase", "second"), every_second(PHASES, [0, 3]))
-def test_another_one_in_every_phase_of_the_recovery(
-    starter: Starter, folder: Path, reference: dict[int, str], phase: str, second: int
-) -> None:
-    check(run(starter, folder, fault([1], "backward") + fault([second], phase)), reference)
+@pytest.mark.parametrize("ranks", only((0, 3), of=[(0, 3), (3, 0)]), ids=str)
+def test_another_one_in_every_phase_of_the_recovery(starter: Starter, folder: Path, ranks: tuple[int, int]) -> None:
+    rounds = [fault([1], "backward") + fault([second], phase) for phase, second in zip(Phase, cycle(ranks))]
+    check_rounds(starter, folder, rounds)
 
 
 @pytest.mark.parametrize("stage", ["backward", "gather"])
 def test_without_replacement(starter: Starter, folder: Path, reference: dict[int, str], stage: str) -> None:
-    history = run(starter, folder, fault([1], stage, 2) + fault([3], "reduce", 4), replace=False)
-    check(history, reference)
+    with MiniJob(starter, folder, faults=fault([1], stage, 2) + fault([3], "reduce", 4), replace=False) as job:
+        history = job.wait()
+    assert digests(history) == reference
+    assert len(history.faults) == 2
     assert len(history.views[-2].members if not history.views[-1].members else history.views[-1].members) <= 2
 
 
@@ -90,8 +69,7 @@ def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict
     faults = fault([1], "forward", 2) + fault([2], "vote", 3) + fault([3], "commit", 4)
     held = len(tomllib.loads(faults)["fault"])
     faults += fault([0], "backward", 5, what="hold", for_s=HELD_S) + fault([1], "reduce", 6)
-    patient = [f"--elasticity.hang_s={HELD_S}", f"--elasticity.collective_timeout_s={2 * HELD_S}"]
-    with MiniJob(starter, folder, faults=faults, overrides=patient) as job:
+    with MiniJob(starter, folder, faults=faults, overrides=PATIENT) as job:
 
         def all_are_back() -> bool:
             return len(job.statuses) == held and len(job.running) == WORKERS and job.all_have_joined
@@ -99,4 +77,4 @@ def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict
         with as_soon_as(all_are_back, lambda: release(folder, held)):
             history = job.wait()
     assert [found.what for found in history.faults] == ["kill", "kill", "kill", "hold", "kill"]
-    check(history, reference)
+    assert digests(history) == reference

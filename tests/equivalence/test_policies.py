@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import only
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, check_rounds, fault
 
 from elaswave.config import PolicyName
 from elaswave.errors import BenchError
@@ -16,25 +16,11 @@ def overrides(policy: PolicyName) -> list[str]:
     return ["--parallelism.stages", "2", "--planner.policy", str(policy)]
 
 
-@pytest.mark.parametrize("policy", only(PolicyName.RECYCLE, of=PolicyName))
-@pytest.mark.parametrize("stage", only("commit", of=["commit", "backward"]))
-def test_a_loss_and_a_return(
-    starter: Starter, folder: Path, reference: dict[int, str], policy: PolicyName, stage: str
-) -> None:
-    faults = fault([2], stage, 3)
-    with MiniJob(starter, folder, workers=WORKERS, faults=faults, overrides=overrides(policy)) as job:
-        history = job.wait()
-    assert digests(history) == reference
-    assert len(history.faults) == 1
-
-
-@pytest.mark.parametrize("policy", only(PolicyName.TORCHFT, PolicyName.OOBLECK, of=PolicyName))
-def test_a_loss_for_good(starter: Starter, folder: Path, reference: dict[int, str], policy: PolicyName) -> None:
-    faults, words = fault([2], "backward", 3), overrides(policy)
-    with MiniJob(starter, folder, workers=WORKERS, faults=faults, overrides=words, replace=False) as job:
-        history = job.wait()
-    assert digests(history) == reference
-    (plan,) = {one.plan for one in history.recovered if one.lost}
+@pytest.mark.parametrize("policy", only(PolicyName.TORCHFT, PolicyName.RECYCLE, PolicyName.OOBLECK, of=PolicyName))
+def test_a_loss_a_return_and_another_loss(starter: Starter, folder: Path, policy: PolicyName) -> None:
+    rounds = [fault([2], "backward"), fault([2], "commit")]
+    history = check_rounds(starter, folder, rounds, *overrides(policy), apart=3)
+    (plan,) = {one.plan for one in history.recovered if one.lost and one.step == 2}
     assert ("1 idle" in plan) is (policy in (PolicyName.TORCHFT, PolicyName.RESTART))
 
 

@@ -3,11 +3,13 @@
 import json
 import os
 import signal
+import tempfile
 import threading
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from unittest import mock
 
@@ -15,7 +17,8 @@ from support import warm
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
-from elaswave.faults.orders import release
+from elaswave.faults.orders import ranks_hit, release
+from elaswave.faults.scenario import from_values, scenario_toml
 from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import SECRET, WAIT_TIMEOUT_S
 from elaswave.launch.agent.fork_server import ForkServer
@@ -32,8 +35,11 @@ __all__ = [
     "Starter",
     "as_soon_as",
     "check_resume",
+    "check_rounds",
     "digests",
+    "digests_alone",
     "fault",
+    "in_rounds",
     "wait_until",
     "with_standbys",
 ]
@@ -46,6 +52,8 @@ LONG_LEASE_S = 10.0
 
 HELD_S = 150
 """Longer than a busy machine takes to start standbys."""
+PATIENT = (f"--elasticity.hang_s={HELD_S}", f"--elasticity.collective_timeout_s={2 * HELD_S}")
+"""Settings with which nobody gives up on a worker that is held."""
 
 ROOT = Path(__file__).parents[2]
 TINY = """
@@ -112,6 +120,20 @@ class MiniJob(miniature.MiniJob):
 
         wait_until(has_written)
 
+    def replace_the_dead(self, hold: int) -> None:
+        """Wait until the survivors are at this hold of the scenario, and release them when all ranks are back."""
+
+        def are_held() -> bool:
+            ended = self.ended(0)
+            assert ended is None or ended[2] == -signal.SIGKILL, self.log()
+            return bool(ranks_hit(self.folder, hold)) and self.all_have_joined
+
+        wait_until(are_held)
+        for local_rank in {*range(self._workers)} - {*self.running.values()}:
+            self.spawn(local_rank)
+        wait_until(lambda: self.all_have_joined)
+        release(self.folder, hold)
+
     def stop(self) -> None:
         """Leave nothing running; a run that came to its end has kept every promise."""
         ended = bool(self.statuses) and not self.running and all(status <= 0 for status in self.statuses)
@@ -161,6 +183,42 @@ def digests(history: History) -> dict[int, str]:
     return found
 
 
+@cache
+def digests_alone(starter: Starter, steps: int) -> dict[int, str]:
+    """Digest of every step of one worker that nobody harmed."""
+    with tempfile.TemporaryDirectory() as folder, MiniJob(starter, Path(folder, "one"), workers=1, steps=steps) as job:
+        return digests(job.wait())
+
+
+def in_rounds(rounds: Sequence[str], apart: int) -> str:
+    """One scenario of several, each `apart` steps later than the one before."""
+    scenarios = [from_values(tomllib.loads(text), "a round") for text in rounds]
+    moved = [scenario.moved(steps=number * apart) for number, scenario in enumerate(scenarios)]
+    return scenario_toml(entry for scenario in moved for entry in scenario.fault) + "\n"
+
+
+def check_rounds(
+    starter: Starter, folder: Path, rounds: Sequence[str], *overrides: str, workers: int = 4, apart: int = 4
+) -> History:
+    """One job takes several scenarios of step 3, `apart` steps after each other, and has the bits of one worker.
+
+    The survivors of a round do the next step alone, and are held in it until the dead are replaced. These may take a
+    step each to enter, so `apart` is two more than the victims of a round. The last replacements race the job's end.
+    """
+    faults = in_rounds(rounds, apart)
+    count = faults.count("[[fault]]")
+    hold = fault(range(workers), "step", 4, what="hold", for_s=HELD_S)
+    faults += in_rounds([hold] * (len(rounds) - 1), apart)
+    steps = 5 + (len(rounds) - 1) * apart
+    with MiniJob(starter, folder, workers=workers, steps=steps, faults=faults, overrides=[*PATIENT, *overrides]) as job:
+        for number in range(len(rounds) - 1):
+            job.replace_the_dead(hold=count + number)
+        history = job.wait()
+    assert digests(history) == digests_alone(starter, steps)
+    assert [number for number in range(count) if not ranks_hit(folder, number)] == [], "every fault has come"
+    return history
+
+
 def check_resume(starter: Starter, folder: Path, config: str, step: int) -> None:
     """Two workers continue from the checkpoint of this step with the bits of the one that has written it."""
     saving = [f"--checkpoint.every_steps={step}", "--checkpoint.keep=100"]
@@ -175,8 +233,7 @@ def with_standbys(starter: Starter, folder: Path, faults: str, *overrides: str) 
     """Digests and events of a job of four workers, whose first step is held until every victim has a standby."""
     standbys = sum(len(entry["ranks"]) for entry in tomllib.loads(faults)["fault"] if entry["what"] == "kill")
     faults = fault([0], "forward", 1, what="hold", for_s=HELD_S) + faults
-    patient = [f"--elasticity.hang_s={HELD_S}", f"--elasticity.collective_timeout_s={2 * HELD_S}"]
-    with MiniJob(starter, folder, faults=faults, overrides=[*patient, *overrides], replace=False) as job:
+    with MiniJob(starter, folder, faults=faults, overrides=[*PATIENT, *overrides], replace=False) as job:
         for number in range(standbys):
             job.spawn(4 + number, ELASWAVE_SPARE="1")
 
