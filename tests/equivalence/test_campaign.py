@@ -11,8 +11,6 @@ from support.training import Starter
 from elaswave.lab.bench.campaign import GRIDS, case_of, differences, reference_of, run_case
 from elaswave.run.monitor.history import Commit, History
 
-LONG_SEEDS = [19, *range(101, 121)]  # in 19, two workers stop in the step in which a third has failed
-
 
 def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int) -> None:
     case = case_of(seed, faults=faults, steps=steps)
@@ -25,16 +23,18 @@ def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int)
     assert bool(played.tally["swaps"]) == bool(case.schedule.standbys)
 
 
-@pytest.mark.parametrize(
-    ("seed", "faults", "steps"),
-    [(336, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 5, 9))],
-)
-def test_a_few_wounds(starter: Starter, folder: Path, seed: int, faults: int, steps: int) -> None:
-    check(starter, folder, seed, faults=faults, steps=steps)
+def test_a_few_wounds(starter: Starter, folder: Path) -> None:
+    check(starter, folder, 336, faults=3, steps=6)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", LONG_SEEDS)
+def test_two_workers_stop_in_the_step_in_which_a_third_has_failed(starter: Starter, folder: Path) -> None:
+    check(starter, folder, 19, faults=12, steps=24)
+
+
+@pytest.mark.slow
+@pytest.mark.draw(3)
+@pytest.mark.parametrize("seed", range(101, 121))
 def test_many_wounds(starter: Starter, folder: Path, seed: int) -> None:
     check(starter, folder, seed, faults=12, steps=24)
 

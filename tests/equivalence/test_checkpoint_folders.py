@@ -72,6 +72,7 @@ def slow(*values: object):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+@pytest.mark.draw(1, each="engine")
 @pytest.mark.parametrize(
     ("engine", "file_system"),
     [
@@ -129,6 +130,7 @@ def test_each_failed_save_is_named_and_a_failed_last_one_fails_the_job(agents, t
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("engine", ["sharded", "loop", "pipeline"])
 def test_a_failed_save_that_a_later_one_makes_up_for_fails_nothing(agents, tmp_path: Path, engine: str):
     statuses, output = two_nodes(agents, engine, FULL_AT="6")

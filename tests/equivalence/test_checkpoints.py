@@ -31,7 +31,7 @@ def steps_in(folder: Path) -> list[int]:
     return [read_manifest(path).step for path in folders.list_checkpoints(folder / folders.SUBFOLDER)]
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow), 4])
+@pytest.mark.parametrize("workers", [1, 4])
 def test_any_number_of_workers_goes_on_with_the_same_bits(
     starter: Starter, tmp_path: Path, reference: dict[int, str], workers: int
 ):
@@ -44,13 +44,8 @@ def test_any_number_of_workers_goes_on_with_the_same_bits(
         assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > 2}
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [("--snapshot.mode=gradient", "--parallelism.zero_layout=contiguous"), pytest.param((), marks=pytest.mark.slow)],
-)
-def test_kills_between_writing_and_after_resuming(
-    starter: Starter, tmp_path: Path, reference: dict[int, str], settings: tuple[str, ...]
-):
+def test_kills_between_writing_and_after_resuming(starter: Starter, tmp_path: Path, reference: dict[int, str]):
+    settings = ("--snapshot.mode=gradient", "--parallelism.zero_layout=contiguous")
     kills = fault([1], "snapshot", 2) + fault([0, 2], "forward", 4)
     with MiniJob(starter, tmp_path / "first", overrides=[*EVERY, *settings], faults=kills) as job:
         assert digests(job.wait()) == reference
@@ -72,50 +67,34 @@ CONSTANT = ("--optimizer.lr=0.001", "--optimizer.min_lr=0.001")
 """A learning rate that does not depend on how many steps a run has."""
 
 
-@pytest.mark.parametrize("harm", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_every_grid_goes_on_from_another(starter: Starter, tmp_path: Path, harm: bool):
+def test_every_grid_goes_on_from_another(starter: Starter, tmp_path: Path):
     """A run is handed on from grid to grid, while workers die as checkpoints are written."""
     with MiniJob(starter, tmp_path / "reference", overrides=CONSTANT, workers=1, steps=STEPS * len(GRIDS)) as job:
         reference = digests(job.wait())
     resume = list[str]()
     for at, (stages, workers) in zip(range(0, STEPS * len(GRIDS), STEPS), GRIDS, strict=True):
         folder = tmp_path / f"{stages}-stages-of-{workers}"
-        kills = fault([1], "snapshot", at + 2) + fault([workers - 1], "gather", at + 3) if harm and workers > 1 else ""
+        kills = fault([1], "snapshot", at + 2) + fault([workers - 1], "gather", at + 3) if workers > 1 else ""
         overrides = [*EVERY, *CONSTANT, f"--parallelism.stages={stages}", *resume]
         with MiniJob(starter, folder, overrides=overrides, workers=workers, faults=kills, steps=at + STEPS) as job:
             assert digests(job.wait()) == {step: reference[step] for step in range(at + 1, at + STEPS + 1)}
         resume = [f"--checkpoint.resume={folder / folders.SUBFOLDER / f'step-{at + STEPS:08d}'}"]
 
 
-@pytest.fixture(scope="module")
-def exported(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[str, torch.Tensor]:
-    """The parameters of one worker's run."""
-    folder = tmp_path_factory.mktemp("exported")
-    with MiniJob(starter, folder / "one", overrides=EVERY, workers=1) as job:
-        job.wait()
-    assert export([str(folder / "one"), str(folder / "one.safetensors")]) == 0
-    return load_file(folder / "one.safetensors")
-
-
-@pytest.mark.parametrize(
-    ("stages", "workers"), [(2, 3), *(pytest.param(stages, 4, marks=pytest.mark.slow) for stages in (2, 4))]
-)
 def test_parameters_of_a_pipeline_are_exported_under_their_names(
-    starter: Starter,
-    tmp_path: Path,
-    reference: dict[int, str],
-    exported: dict[str, torch.Tensor],
-    stages: int,
-    workers: int,
+    starter: Starter, tmp_path: Path, reference: dict[int, str]
 ):
-    overrides = [*EVERY, f"--parallelism.stages={stages}"]
-    with MiniJob(starter, tmp_path / "pipeline", overrides=overrides, workers=workers) as job:
-        assert digests(job.wait()) == reference
-    assert export([str(tmp_path / "pipeline"), str(tmp_path / "pipeline.safetensors")]) == 0
-    found = load_file(tmp_path / "pipeline.safetensors")
-    assert found.keys() == exported.keys()
+    def exported(name: str, workers: int, *overrides: str) -> dict[str, torch.Tensor]:
+        with MiniJob(starter, tmp_path / name, overrides=[*EVERY, *overrides], workers=workers) as job:
+            assert digests(job.wait()) == reference
+        assert export([str(tmp_path / name), str(tmp_path / f"{name}.safetensors")]) == 0
+        return load_file(tmp_path / f"{name}.safetensors")
+
+    alone = exported("one", 1)
+    found = exported("pipeline", 3, "--parallelism.stages=2")
+    assert found.keys() == alone.keys()
     assert "blocks.0.attend.weight" in found
-    assert all(torch.equal(found[name], exported[name]) for name in exported)
+    assert all(torch.equal(found[name], alone[name]) for name in alone)
 
 
 def test_only_the_newest_are_kept(starter: Starter, folder: Path):

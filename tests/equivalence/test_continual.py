@@ -71,6 +71,7 @@ def cases(*pairs: tuple[str, str]) -> list[object]:
     return [pytest.param(*pair, marks=[] if pair in USUAL else [pytest.mark.slow]) for pair in pairs]
 
 
+@pytest.mark.draw(1, each="kind")
 @pytest.mark.parametrize(
     ("kind", "method"),
     cases(
@@ -85,6 +86,7 @@ def test_an_optimizer_keeps_its_memory_through_kills_at_the_ends_of_tasks(warm, 
     assert run(warm, tmp_path, [kind, method], 3, faults) == {alone(kind, method)}
 
 
+@pytest.mark.draw(2)
 @pytest.mark.parametrize(("kind", "method"), cases(*product(KINDS, MEASURING)))
 def test_ewc_survives_kills_before_within_and_at_the_end_of_a_measurement(warm, alone: Alone, tmp_path, kind, method):
     if kind in TRAINERS:  # these measure first, and die twice by themselves
@@ -107,6 +109,7 @@ def test_a_checkpoint_from_the_midst_of_a_measurement_resumes_on_other_workers(w
 
 
 @pytest.mark.slow  # `test_ewc_trainer.py` resumes in one process
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(("kind", "method"), [*product(TRAINERS, ["ewc"]), ("fsdp", "classp")])
 def test_a_trainers_checkpoint_has_the_memory_of_all_tasks(warm, alone: Alone, tmp_path: Path, kind, method):
     assert run(warm, tmp_path / "first", [kind, method], 3) == {alone(kind, method)}

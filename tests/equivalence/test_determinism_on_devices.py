@@ -30,6 +30,7 @@ def train(folder: Path, *words: str, kills: bool):
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kind", ["whole", "sharded"])
 def test_a_kill_changes_no_bit_of_a_run_with_the_fast_attention(kind, tmp_path: Path):
     healthy, output = train(tmp_path / "healthy", kind, kills=False)
@@ -40,6 +41,7 @@ def test_a_kill_changes_no_bit_of_a_run_with_the_fast_attention(kind, tmp_path: 
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kind", ["whole", "sharded"])
 def test_a_script_with_an_atomic_kernel_survives_a_kill_and_says_what_it_has_lost(kind, tmp_path: Path):
     _, output = train(tmp_path, kind, "atomic", kills=True)

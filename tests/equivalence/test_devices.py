@@ -118,6 +118,7 @@ def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: s
 
 
 @pytest.mark.slow
+@pytest.mark.draw(2)
 @pytest.mark.timeout(800)
 @pytest.mark.parametrize("part", PARTS)
 def test_what_make_gpu_checks_holds_there(part):

@@ -17,6 +17,7 @@ def starter():
         yield process
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "kind",
     [pytest.param(kind, marks=() if kind in ("loop", "HSDP") else pytest.mark.slow) for kind in worker_costs.KINDS],

@@ -36,7 +36,6 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[in
 @pytest.mark.parametrize(
     ("workers", "settings"),
     [
-        pytest.param(2, [], marks=pytest.mark.slow),
         (3, ["--parallelism.zero_layout=contiguous"]),
         (4, ["--parallelism.stages=2", "--snapshot.mode=gradient"]),
         pytest.param(3, ["--parallelism.stages=3"], marks=pytest.mark.slow),

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -41,9 +42,17 @@ def digests_alone(folder: Path, *words: str, **variables: str) -> dict[int, str]
     return digests(folder)
 
 
-@pytest.mark.parametrize(("tick_s", "notice_s"), [(2, 0), (2, 60), (0.01, 0)])  # the last: before any checkpoint
-@pytest.mark.parametrize("engine", ["pipeline", "sharded"])
 @slow
+@pytest.mark.parametrize(
+    ("engine", "tick_s", "notice_s"),
+    [
+        ("sharded", 0.01, 0),  # back at its beginning, before any checkpoint, it waits for all its workers
+        *(
+            pytest.param(*case, marks=pytest.mark.draw(1))
+            for case in [*product(["pipeline", "sharded"], [2], [0, 60]), ("pipeline", 0.01, 0)]
+        ),
+    ],
+)
 def test_a_trace_runs_to_its_end(tmp_path: Path, engine: str, tick_s: float, notice_s: int):
     (tmp_path / "trace.json").write_text(json.dumps({"metadata": {"gap_seconds": 300}, "data": [0, 10, 1, 0, 0, 4]}))
     (tmp_path / "spot.toml").write_text(f'[trace]\nfile = "trace.json"\ntick_s = {tick_s}\nnotice_s = {notice_s}\n')
@@ -99,6 +108,7 @@ def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob,
 
 
 @slow
+@pytest.mark.draw(1, each="engine")
 @pytest.mark.parametrize("has_primary", [False, True])
 @pytest.mark.parametrize("engine", ["pipeline", "loop", "sharded"])
 def test_most_nodes_vanish_in_silence_and_return_later(job: TrainJob, engine: str, has_primary: bool):

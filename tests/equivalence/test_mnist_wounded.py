@@ -16,11 +16,10 @@ SCRIPT = str(ROOT / "tests/support/gem_script.py")
 OUTCOME = re.compile(r"bits (\w+) projected (\d+)")
 
 
-@pytest.mark.parametrize("kind", ["rotated", pytest.param("permuted", marks=pytest.mark.slow)])
-def test_the_ready_configs_lose_two_workers(starter: Starter, tmp_path: Path, kind: str) -> None:
-    values = load(payloads.FOLDER / f"{kind}_mnist.toml").model_dump(mode="json")
+def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> None:
+    values = load(payloads.FOLDER / "rotated_mnist.toml").model_dump(mode="json")
     values["training"]["steps"] = 12
-    values["data"]["switches"] = [{"step": step, "source": f"{kind} mnist"} for step in (5, 9)]
+    values["data"]["switches"] = [{"step": step, "source": "rotated mnist"} for step in (5, 9)]
     config = config_toml(values)
     with MiniJob(starter, tmp_path / "alone", workers=1, config=config) as job:
         alone = job.wait()

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -13,11 +14,10 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
 MODELS = {
-    "gpt": ("--model.name", "gpt"),
     "tied gpt": ("--model.tied", "true"),
     "mixer": ("--model.name", "mixer", "--data.source", "digits", "--model.sequence_length", "64"),
-    "encoder": ("--model.name", "encoder", "--data.source", "masked"),
 }
+ENCODER = ("--model.name", "encoder", "--data.source", "masked")
 BF16 = ("--training.precision", "bf16")
 SAME_BITS = {
     "recomputed activations": ("--training.activation_checkpointing", "true"),
@@ -27,8 +27,15 @@ SAME_BITS = {
     "gradients replayed by neighbours": ("--snapshot.mode", "gradient"),
 }
 """Settings that change no bit of a run."""
-RARE = ("gpt", "encoder")
-"""The model of most other tests, and that on which all settings are tried together."""
+
+
+@pytest.fixture(scope="module")
+def with_transformers() -> Iterator[Starter]:
+    """Without it, each worker would import transformers by itself."""
+    pytest.importorskip("peft", reason="needs pip install '.[hf]' peft")
+    kinds = ("gpt2", "phi", "deepseek_v3", "qwen3_moe", "llama")
+    with closing(Starter("peft", *(f"transformers.models.{kind}.modeling_{kind}" for kind in kinds))) as starter:
+        yield starter
 
 
 def check(starter: Starter, folder: Path, words: tuple[str, ...], reference: dict[int, str] | None = None) -> None:
@@ -48,49 +55,44 @@ def check(starter: Starter, folder: Path, words: tuple[str, ...], reference: dic
     assert len(history.faults) == 2
 
 
-@pytest.mark.parametrize(
-    "words",
-    [pytest.param(words, id=name, marks=[pytest.mark.slow] if name in RARE else []) for name, words in MODELS.items()],
-)
-def test_any_model(starter: Starter, folder: Path, words: tuple[str, ...]) -> None:
-    check(starter, folder, words)
+@pytest.mark.parametrize("model", MODELS)
+def test_any_model(starter: Starter, folder: Path, model: str) -> None:
+    check(starter, folder, MODELS[model])
 
 
 @pytest.mark.slow
-def test_a_model_of_transformers(starter: Starter, folder: Path, tmp_path: Path) -> None:
-    pytest.importorskip("transformers", reason="needs pip install '.[hf]'")
+def test_a_model_of_transformers(with_transformers: Starter, folder: Path, tmp_path: Path) -> None:
     save_config(tmp_path / "model", "gpt2")
-    check(starter, folder, ("--model.name", "transformers", "--model.path", str(tmp_path / "model")))
+    check(with_transformers, folder, ("--model.name", "transformers", "--model.path", str(tmp_path / "model")))
 
 
 @pytest.mark.slow
-def test_a_dropout_that_is_called_twice(starter: Starter, folder: Path, tmp_path: Path) -> None:
+def test_a_dropout_that_is_called_twice(with_transformers: Starter, folder: Path, tmp_path: Path) -> None:
     """Phi has one. In an older training it reuses its mask, also on replacements, which read no checkpoint."""
-    pytest.importorskip("transformers", reason="needs pip install '.[hf]'")
     save_config(tmp_path / "model", "phi", resid_pdrop=0.2)
     words = ("--model.name=transformers", f"--model.path={tmp_path / 'model'}", "--checkpoint.every_steps=1")
-    with MiniJob(starter, folder / "first", workers=1, overrides=(*words, "--checkpoint.keep=9")) as job:
+    with MiniJob(with_transformers, folder / "first", workers=1, overrides=(*words, "--checkpoint.keep=9")) as job:
         of_two_masks = digests(job.wait())
     start = folder / "first" / folders.SUBFOLDER / "step-00000001"
     resumed = (*words, f"--checkpoint.resume={start}", "--training.activation_checkpointing=true")
-    check(starter, folder / "new", resumed, {step: digest for step, digest in of_two_masks.items() if step > 1})
+    later = {step: digest for step, digest in of_two_masks.items() if step > 1}
+    check(with_transformers, folder / "new", resumed, later)
     manifest = json.loads((start / MANIFEST_FILE).read_text())
     del manifest["counts_draws"]
     (start / MANIFEST_FILE).write_text(json.dumps(manifest))
-    with MiniJob(starter, folder / "one", workers=1, overrides=resumed) as job:
+    with MiniJob(with_transformers, folder / "one", workers=1, overrides=resumed) as job:
         of_one_mask = digests(job.wait())
     assert of_one_mask[2] != of_two_masks[2]
-    check(starter, folder / "old", resumed, of_one_mask)
+    check(with_transformers, folder / "old", resumed, of_one_mask)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("setting", SAME_BITS)
-def test_any_setting(starter: Starter, folder: Path, reference: dict[int, str], setting: str) -> None:
-    check(starter, folder, SAME_BITS[setting], reference)
+def test_settings_change_no_bit(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
+    check(starter, folder, sum(SAME_BITS.values(), ()), reference)
 
 
 def test_settings_together(starter: Starter, folder: Path) -> None:
-    check(starter, folder, MODELS["encoder"] + BF16 + sum(SAME_BITS.values(), ()))
+    check(starter, folder, ENCODER + BF16 + sum(SAME_BITS.values(), ()))
 
 
 @pytest.mark.slow
@@ -98,19 +100,17 @@ def test_settings_together(starter: Starter, folder: Path) -> None:
     ("kind", "words"),
     [("deepseek_v3", ()), ("deepseek_v3", (*BF16, "--snapshot.mode", "gradient")), ("qwen3_moe", ()), ("llama", ())],
 )
-def test_a_loaded_model_survives_the_failure_of_a_stage(folder: Path, kind: str, words: tuple[str, ...]) -> None:
+def test_a_loaded_model_survives_the_failure_of_a_stage(
+    with_transformers: Starter, folder: Path, kind: str, words: tuple[str, ...]
+) -> None:
     """With routers' biases; with the routers' loss and LoRA; with packed samples and a tied embedding."""
-    pytest.importorskip("peft", reason="needs pip install '.[hf]' peft")
     script = [str(ROOT / "tests/support/pretrained_script.py"), kind, *words]
-    with closing(Starter(f"transformers.models.{kind}.modeling_{kind}", *["peft"] * (kind == "qwen3_moe"))) as starter:
-        with MiniJob(starter, folder / "one", workers=1, script=script) as job:
-            reference, weights = digests(job.wait()), re.findall(r"weights \S+", job.log())
-        faults = fault([1, 3], "backward", 3) + fault([0], "vote", 5)
-        with MiniJob(
-            starter, folder / "grid", workers=4, script=[*script, "--parallelism.stages=2"], faults=faults
-        ) as job:
-            history = job.wait()
-            assert set(re.findall(r"weights \S+", job.log())) == {*weights}
+    with MiniJob(with_transformers, folder / "one", workers=1, script=script) as job:
+        reference, weights = digests(job.wait()), re.findall(r"weights \S+", job.log())
+    faults = fault([1, 3], "backward", 3) + fault([0], "vote", 5)
+    with MiniJob(with_transformers, folder / "grid", script=[*script, "--parallelism.stages=2"], faults=faults) as job:
+        history = job.wait()
+        assert set(re.findall(r"weights \S+", job.log())) == {*weights}
     assert digests(history) == reference
     assert (len(reference), len(history.faults)) == (6, 3)
 

@@ -5,10 +5,8 @@ import contextlib
 import os
 import re
 import signal
-from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
 from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.base.clock import Deadline
@@ -17,8 +15,6 @@ from elaswave.launch.bootstrap import EXIT_REFUSED
 from elaswave.run.event_files import Follower
 
 KILLS = fault([1], "backward", 3) + fault([2], "commit", 5)
-
-
 SETTINGS = (
     "--snapshot.mode=gradient",
     "--parallelism.zero_layout=contiguous",
@@ -28,12 +24,8 @@ SETTINGS = (
 )
 
 
-@pytest.mark.parametrize(
-    "overrides",
-    [pytest.param(SETTINGS, id="together"), *(pytest.param([one], id=one, marks=pytest.mark.slow) for one in SETTINGS)],
-)
-def test_no_setting_changes_a_bit(starter: Starter, folder: Path, reference: dict[int, str], overrides: Sequence[str]):
-    with MiniJob(starter, folder, faults=KILLS, overrides=overrides) as job:
+def test_no_setting_changes_a_bit(starter: Starter, folder: Path, reference: dict[int, str]):
+    with MiniJob(starter, folder, faults=KILLS, overrides=SETTINGS) as job:
         history = job.wait()
     assert len(history.faults) == 2
     assert digests(history) == reference

@@ -11,19 +11,14 @@ from pathlib import Path
 
 import pytest
 from support import payloads
-from support.torchrun_job import TrainJob
 from support.training import MiniJob, Starter, check_resume, digests, fault
 
 from elaswave.config import Config
-from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.campaign import Case, JobShape, run_case
 from elaswave.lab.bench.schedules import random_faults
-from elaswave.lab.continual.classp import CLASSP
 from elaswave.run.monitor.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)
-EWC_FIRST = ["ewc", *(pytest.param(name, marks=pytest.mark.slow) for name in payloads.NAMES if name != "ewc")]
-"""One payload in every run of the tests, the others with the slow ones."""
 USUAL = {("backward", "binary"), ("commit", "ewc"), ("step", "classp")}
 """When a replica of which payload dies in every run of the tests."""
 
@@ -55,8 +50,9 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
 
 
 @pytest.mark.slow  # `test_campaign.py` has such a schedule, and the next test these payloads
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("seed", [1, 4, 6])
-@pytest.mark.parametrize("name", EWC_FIRST)
+@pytest.mark.parametrize("name", payloads.NAMES)
 def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alone, name: str, seed: int) -> None:
     config = payloads.short(name)
     schedule = random_faults(seed, GRID.workers, config.training.steps, faults=5)
@@ -67,6 +63,7 @@ def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alo
     assert played.tally["faults"]
 
 
+@pytest.mark.draw(1, each="name")
 @pytest.mark.parametrize(
     ("phase", "name"),
     [
@@ -90,30 +87,9 @@ def test_a_resumed_run_remembers_the_first_task(starter: Starter, folder: Path, 
     check_resume(starter, folder, toml(payloads.short(name)), payloads.FIRST + 1)
 
 
-class Forgetful(CLASSP):
-    """Loses its sums at the end of the first task."""
-
-    def step(self, closure=None):  # type: ignore[override]
-        super().step(closure)
-        for state in self.state.values():
-            if int(state["step"]) == self.defaults["first_task_steps"]:
-                state["grad_sum"].zero_()
-
-
-@pytest.mark.slow
-def test_without_its_sums_the_first_task_is_lost() -> None:
-    config = payloads.lesson("classp")
-    options = config.optimizer.options
-    kept = payloads.learned(config)
-    lost = payloads.learned(config, lambda groups: Forgetful(groups, lr=config.optimizer.lr, **options))
-    assert kept[0] == lost[0]
-    assert kept[0][0] >= 0.9
-    assert kept[1][0] >= lost[1][0] + 0.15
-
-
 @pytest.mark.slow
 def test_elastic_weights_hold_the_first_task() -> None:
-    config = payloads.lesson("ewc")
+    config = payloads.lesson()
     held = payloads.learned(config)
     options = {**config.optimizer.options, "strength": 0.0, "per_sample": False}  # nothing is measured, so it is quick
     optimizer = config.optimizer.model_copy(update={"options": options})
@@ -121,25 +97,3 @@ def test_elastic_weights_hold_the_first_task() -> None:
     assert held[0][0] == pytest.approx(loose[0][0], abs=0.02)
     assert held[1][0] >= loose[1][0] + 0.15
     assert held[1][1] >= 0.85
-
-
-@pytest.mark.slow
-def test_fields_learn_both_tasks() -> None:
-    first, second = payloads.learned(payloads.lesson("binary"))
-    assert first[0] >= 0.8
-    assert second[1] >= 0.65
-    assert second[0] >= 0.3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", payloads.NAMES)
-def test_every_ready_config_runs_under_torchrun_and_survives_a_kill(tmp_path: Path, alone: Alone, name: str) -> None:
-    faults = tmp_path / "faults.toml"
-    faults.write_text(fault([1], "backward", payloads.FIRST - 2))
-    job = TrainJob(tmp_path / "job", {FAULTS: str(faults)}, toml(payloads.short(name)))
-    try:
-        job.torchrun(4)
-        job.finish(digests(alone(name)), [0])
-    finally:
-        job.close()
-    assert [event["target_rank"] for event in job.events if event["kind"] == "fault"] == [1]

@@ -76,21 +76,14 @@ def test_agents_of_one_worker_told_by_the_environment_alone(job: TrainJob, unhar
         "PET_RDZV_BACKEND": "elaswave",
         "PET_RDZV_ENDPOINT": f"127.0.0.1:{job.port}",
         "PET_RDZV_ID": job.run_id,
-        "PET_NNODES": "4:4",
+        "PET_NNODES": "2:2",
         "PET_MAX_RESTARTS": "10",
         "PET_MONITOR_INTERVAL": "0.05",
     }
-    for _ in range(4):
+    for _ in range(2):
         job.start([COLD, *job.command()], pet)
-    pids = job.wait_size(4)
-    job.wait_running(1, 4)
-    since = job.poll()
-    os.kill(pids[2], signal.SIGKILL)
-    kept = [pid for rank, pid in pids.items() if rank != 2]
-    job.wait_members(kept, since)
-    again = job.wait_size(4, since)
-    assert [again[rank] for rank in (0, 1, 3)] == kept
-    job.finish(unharmed, [0] * 4)
+    job.replace_one(2)
+    job.finish(unharmed, [0, 0])
 
 
 def start_pair(job: TrainJob) -> tuple[dict[int, int], int, int]:

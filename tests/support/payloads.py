@@ -11,18 +11,17 @@ from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
 from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.selection import layers_of
 from elaswave.job import Job, connect_job
-from elaswave.state.zero.schema import MakeOptimizer
 
 FOLDER = Path(__file__).parents[2] / "configs/train"
 NAMES = ("classp", "ewc", "binary")
 FIRST, STEPS, MEASURED = 7, 14, 3
-ENOUGH = {"classp": (140, 280), "ewc": (320, 620), "binary": (140, 280)}
-"""Steps until the end of the first task, and in all, after which a payload has learned both."""
+ENOUGH = (320, 620)
+"""Steps until the end of the first task, and in all, after which EWC has learned both."""
 
 
-def lesson(name: str) -> Config:
-    """As the file says, but no longer than it takes to learn both tasks."""
-    values = _values(name, *ENOUGH[name])
+def lesson() -> Config:
+    """EWC as its file says, but no longer than it takes to learn both tasks."""
+    values = _values("ewc", *ENOUGH)
     values["optimizer"]["schedule"] = "constant"  # a falling rate would preserve the first task by itself
     values["data"]["held_out"] = 0  # `learned` judges the trained samples
     return from_mapping(values)
@@ -48,14 +47,10 @@ def _values(name: str, first: int, steps: int) -> dict[str, Any]:
     return values
 
 
-def learned(config: Config, make: MakeOptimizer | None = None) -> list[list[float]]:
+def learned(config: Config) -> list[list[float]]:
     """Shares of each task's samples that are told right after each task, by a job of this process alone.
 
     It computes a step in one piece, unless the optimizer measures single samples.
-
-    Args:
-        config: of the run.
-        make: parameter groups -> optimizer; None: that of the config.
     """
     ends = [switch.step - 1 for switch in config.data.switches] + [config.training.steps]
     if not config.optimizer.options.get("per_sample"):
@@ -65,7 +60,7 @@ def learned(config: Config, make: MakeOptimizer | None = None) -> list[list[floa
     with connect_job(config) as job:
         data = build_dataset(config)
         model = job.pipeline(build_model(config.model, config.training.seed), data)
-        optimizer = job.shard(make or optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
+        optimizer = job.shard(optimizer_maker(config.optimizer), model, schedule=schedule_of(config))
         for attempt in job.attempts():
             with attempt:
                 model.forward_backward(attempt.micro_batches)
