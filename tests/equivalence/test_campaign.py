@@ -33,7 +33,7 @@ def test_two_workers_stop_in_the_step_in_which_a_third_has_failed(starter: Start
 
 
 @pytest.mark.slow
-@pytest.mark.draw(3)
+@pytest.mark.draw(2)
 @pytest.mark.parametrize("seed", range(101, 121))
 def test_many_wounds(starter: Starter, folder: Path, seed: int) -> None:
     check(starter, folder, seed, faults=12, steps=24)

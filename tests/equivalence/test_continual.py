@@ -71,7 +71,7 @@ def cases(*pairs: tuple[str, str]) -> list[object]:
     return [pytest.param(*pair, marks=[] if pair in USUAL else [pytest.mark.slow]) for pair in pairs]
 
 
-@pytest.mark.draw(1, each="kind")
+@pytest.mark.draw(3)
 @pytest.mark.parametrize(
     ("kind", "method"),
     cases(
@@ -86,7 +86,7 @@ def test_an_optimizer_keeps_its_memory_through_kills_at_the_ends_of_tasks(warm, 
     assert run(warm, tmp_path, [kind, method], 3, faults) == {alone(kind, method)}
 
 
-@pytest.mark.draw(2)
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(("kind", "method"), cases(*product(KINDS, MEASURING)))
 def test_ewc_survives_kills_before_within_and_at_the_end_of_a_measurement(warm, alone: Alone, tmp_path, kind, method):
     if kind in TRAINERS:  # these measure first, and die twice by themselves

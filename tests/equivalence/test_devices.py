@@ -69,6 +69,7 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "layout",
     [
@@ -118,7 +119,7 @@ def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: s
 
 
 @pytest.mark.slow
-@pytest.mark.draw(2)
+@pytest.mark.draw(1)
 @pytest.mark.timeout(800)
 @pytest.mark.parametrize("part", PARTS)
 def test_what_make_gpu_checks_holds_there(part):

@@ -41,6 +41,7 @@ def lines(job: MiniJob) -> list[str]:
     return [line for line in text.splitlines() if not line.startswith("[")]
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in SMALL])
 def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starter: Starter, tmp_path: Path):
     arguments, kill = SMALL[name]

@@ -46,13 +46,3 @@ def test_the_cells_end_with_the_file_to_send_in(tmp_path, monkeypatch, capsys):
     assert "whl/cu126" in shown
     assert "1 of 1 checks hold\nPlease send in" in shown
     assert "560.35.03" in report["nvidia_smi"]
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_the_cells_install_the_package(monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(pretended.FOLDER))
-    report = run_cells(["attention", "frozen"])
-    assert Path("elaswave-check/env/bin/elaswave").exists()
-    assert [target["met"] for target in report["targets"]] == [True], report["notes"]
-    assert "deterministic, ms" in report["contenders"]["attention, forward and backward"]

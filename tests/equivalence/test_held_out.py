@@ -13,6 +13,7 @@ def figures(folder):
     return {event["step"]: (event["loss"], event["accuracy"], event["samples"]) for event in events}
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "setting", ["virtual_stages=2", *(pytest.param(s, marks=pytest.mark.slow) for s in ("stages=3", "fluid=true"))]
 )

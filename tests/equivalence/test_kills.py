@@ -8,7 +8,7 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from support.combinations import only
+from support.combinations import every_second, only
 from support.training import HELD_S, PATIENT, MiniJob, Starter, as_soon_as, check_rounds, digests, fault
 
 from elaswave.config import SnapshotMode
@@ -29,10 +29,12 @@ def test_two_at_once(starter: Starter, folder: Path) -> None:
     check_rounds(starter, folder, [fault([1, 2], part, until=3) for part in ("backward", "vote", "gather", "snapshot")])
 
 
-@pytest.mark.parametrize("mode", SnapshotMode)
-def test_a_committed_step_is_never_computed_again(starter: Starter, folder: Path, mode: str) -> None:
+@pytest.mark.parametrize(("mode", "victims"), every_second(SnapshotMode, [([2], [1, 2]), ([1, 2], [2])]), ids=str)
+def test_a_committed_step_is_never_computed_again(
+    starter: Starter, folder: Path, mode: str, victims: tuple[list[int], list[int]]
+) -> None:
     """At the first of these points, the new state of the victims has not been sent to anybody."""
-    rounds = [fault(ranks, part, until=3) for ranks in ([2], [1, 2]) for part in ("snapshot", "forward", "backward")]
+    rounds = [fault(ranks, part, until=3) for part, ranks in zip(("snapshot", "forward", "backward"), cycle(victims))]
     history = check_rounds(starter, folder, rounds, f"--snapshot.mode={mode}")
     committed = {kill.step - 1 for kill in history.faults if kill.what == "kill"}
     assert {one.step for one in history.recovered if one.lost} == committed

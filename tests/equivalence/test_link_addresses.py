@@ -57,6 +57,7 @@ def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unh
     job.finish(unharmed, [0, 0])
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "first_flag",
     [

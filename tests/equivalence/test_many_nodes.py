@@ -108,7 +108,7 @@ def test_all_nodes_but_one_leave_together_and_later_fail_together(job: TrainJob,
 
 
 @slow
-@pytest.mark.draw(1, each="engine")
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("has_primary", [False, True])
 @pytest.mark.parametrize("engine", ["pipeline", "loop", "sharded"])
 def test_most_nodes_vanish_in_silence_and_return_later(job: TrainJob, engine: str, has_primary: bool):

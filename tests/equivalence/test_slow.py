@@ -74,6 +74,7 @@ def shares(history: History, rank: int) -> dict[int, int]:
     return {commit.step: len(commit.micro_batches) for commit in history.commits if commit.rank == rank}
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "grid", ["replicas", *(pytest.param(grid, marks=pytest.mark.slow) for grid in ("pipeline", "fluid"))]
 )

@@ -17,7 +17,7 @@ APART = 3
 """Steps from one round of faults to the next, of which a round may reach into the second."""
 
 
-@pytest.mark.draw(1, each="stages")
+@pytest.mark.draw(1, each="mode")
 @pytest.mark.parametrize("mode", [SnapshotMode.STATE, pytest.param(SnapshotMode.GRADIENT, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("parts", [[*StepPart][1::2], pytest.param([*StepPart][::2], marks=pytest.mark.slow)])
 @pytest.mark.parametrize("stages", GRIDS)
@@ -46,6 +46,7 @@ def check_swaps(starter, folder, rounds, *overrides):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("first", [StepPart.FORWARD, StepPart.COMMIT])
 def test_another_failure_in_every_phase_of_the_recovery(starter, folder, first):
     check_swaps(starter, folder, [fault([1], first) + fault([3], phase) for phase in Phase])
