@@ -29,9 +29,9 @@ spare_by = 5000
 
 @pytest.mark.slow
 def test_launch_goes_on_through_a_kill(job: TrainJob, unharmed: dict[int, str]):
-    command = job.start(
-        [*ELASWAVE, "launch", str(job.config), "--workers", "3", "--agents", "2", "--elasticity.spares=0"]
-    )
+    """It keeps its backend, whatever torchrun is told by variables."""
+    words = [*ELASWAVE, "launch", str(job.config), "--workers", "3", "--agents", "2", "--elasticity.spares=0"]
+    command = job.start(words, {"PET_STANDALONE": "1"})
     job.replace_one()
     job.finish(unharmed, [0])
     shown = job.output(command)
@@ -105,6 +105,7 @@ USUAL = ("launch", "import")
 """The test of a second Ctrl-C interrupts a training; and the demo is launched as other jobs are."""
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("command", "shown"),
     [
@@ -133,6 +134,7 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
 
 
 @pytest.mark.slow  # `multiprocess/test_package.py` runs the demo, too
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(("columns", "turned"), [(120, False), (70, True)])
 def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int, turned: bool):
     terminal = session.run("demo", size=(40, columns))

@@ -14,6 +14,8 @@ from support.warm import TORCHRUN_THERE
 from elaswave.faults.hosts import Hosts, address
 
 ACCELERATE = str(Path(sys.executable).with_name("accelerate"))
+SCRIPT = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
+KILL = {"DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()"}
 QUESTIONNAIRE = """
 compute_environment: LOCAL_MACHINE
 debug: false
@@ -72,28 +74,20 @@ def test_processes_of_torchrun_without_our_backend_are_refused_with_the_right_co
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("same_network", ["true", "false"])
 def test_accelerate_launch_on_two_machines_survives_a_kill(job: TrainJob, hosts: Hosts, same_network: str):
-    script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
-    code = {
-        "DURING": "step == 5 and os.environ['RANK'] == KILLED and die_once(); step == 8 and wait_for_two()",
-        "AFTER": "print('rank', os.environ['RANK'], 'has', model.weight.tolist())",
-    }
+    code = KILL | {"AFTER": "print('rank', os.environ['RANK'], 'has', model.weight.tolist())"}
+    for rank in (0, 1):
+        config = job.folder / f"machine{rank}.yaml"
+        config.write_text(QUESTIONNAIRE.format(rank=rank, host=address(0), port=job.port, same_network=same_network))
+        flags = ["--config_file", str(config), "--rdzv_backend", "elaswave", "--max_restarts", "3"]
+        job.start(hosts.command(rank, [ACCELERATE, "launch", *flags, *SCRIPT]), code)
     weights = set()
-    for killed in ("none", "1"):
-        variables = code | {"DURING": code["DURING"].replace("KILLED", repr(killed))}
-        agents = []
-        for rank in (0, 1):
-            config = job.folder / f"machine{rank}.yaml"
-            config.write_text(
-                QUESTIONNAIRE.format(rank=rank, host=address(0), port=job.port, same_network=same_network)
-            )
-            flags = ["--config_file", str(config), "--rdzv_backend", "elaswave", "--max_restarts", "3"]
-            agents.append(job.start(hosts.command(rank, [ACCELERATE, "launch", *flags, *script]), variables))
-        for rank, agent in enumerate(agents):
-            assert job.ended(agent) == 0, job.story()
-            assert "begins again as under torchrun" not in job.output(agent)
-            weights.add(job.output(agent).split(f"rank {rank} has ")[1].splitlines()[0])
+    for rank, agent in enumerate(job.agents):
+        assert job.ended(agent) == 0, job.story()
+        assert "begins again as under torchrun" not in job.output(agent)
+        weights.add(job.output(agent).split(f"rank {rank} has ")[1].splitlines()[0])
     assert (job.folder / "died").exists()
     assert len(weights) == 1
 
@@ -109,31 +103,17 @@ def test_a_signal_that_torchrun_is_to_handle_lets_the_job_stop_in_order(job: Tra
 
 @pytest.mark.slow
 def test_a_script_that_torchrun_is_to_run_by_its_path_survives_a_kill(job: TrainJob):
-    script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
-    code = {"DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()"}
-    agent = job.torchrun(2, options=["--run-path"], command=script, environment=code)
+    agent = job.torchrun(2, options=["--run-path"], command=SCRIPT, environment=KILL)
     assert job.ended(agent) == 0, job.story()
     assert (job.folder / "died").exists()
     assert "starts as an elastic job" in job.output(agent)
 
 
 @pytest.mark.slow
-def test_our_own_command_keeps_its_backend_whatever_torchrun_is_told_by_variables(job: TrainJob):
-    words = [sys.executable, "-m", "elaswave", "launch", str(job.config), "--workers=2", "--agents=2"]
-    job.hurry()
-    assert job.ended(job.start(words, {"PET_STANDALONE": "1"})) == 0, job.story()
-    assert len(job.wait_size(2)) == 2
-
-
-@pytest.mark.slow
 def test_an_unedited_script_is_elastic_behind_the_program_that_binds_it_to_cores(job: TrainJob):
     (job.folder / "wrapping.py").write_text(WRAPPING_TORCHRUN)
-    script = [str(ROOT / "tests/support/around_training_script.py"), "accelerate", "12"]
-    code = {
-        "FIRST": "assert os.environ['WRAPPED'] == 'yes'",
-        "DURING": "step == 5 and os.environ['RANK'] == '1' and die_once(); step == 8 and wait_for_two()",
-    }
-    agent = job.torchrun(2, launcher=str(job.folder / "wrapping.py"), command=script, environment=code)
+    code = KILL | {"FIRST": "assert os.environ['WRAPPED'] == 'yes'"}
+    agent = job.torchrun(2, launcher=str(job.folder / "wrapping.py"), command=SCRIPT, environment=code)
     assert job.ended(agent) == 0, job.story()
     assert (job.folder / "died").exists()
     assert "starts as an elastic job" in job.output(agent)

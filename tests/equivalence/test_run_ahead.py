@@ -78,6 +78,7 @@ def test_kills_in_the_window_change_no_bit_no_variable_and_no_log(job: TrainJob,
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1, each="node_size")
 @pytest.mark.parametrize("node_size", ["", "2"])
 @pytest.mark.parametrize(
     ("mishaps", "recomputed"),
@@ -94,11 +95,17 @@ def test_a_kill_at_any_place_of_the_window(mishaps, recomputed, node_size, job: 
     assert wounded.recomputed == recomputed
 
 
-@pytest.mark.parametrize("form", ["stream", pytest.param("lanes", marks=pytest.mark.slow)])
-def test_iterable_data_has_the_batches_of_the_step_before(form, job: TrainJob, tmp_path: Path):
-    wounded = run(job, tmp_path, 3, form, "3:top:2 7:chunk:0")
-    assert wounded.outcome == alone(form), job.story()
+def test_iterable_data_has_the_batches_of_the_step_before(job: TrainJob, tmp_path: Path):
+    wounded = run(job, tmp_path, 3, "stream", "3:top:2 7:chunk:0")
+    assert wounded.outcome == alone("stream"), job.story()
     assert wounded.recomputed == [2, 6]
+
+
+@pytest.mark.slow
+def test_a_step_of_a_sharded_stream_is_repeated_unless_it_has_saved(job: TrainJob, tmp_path: Path):
+    wounded = run(job, tmp_path, 3, "lanes,saves", "3:top:2 5:forward:1")
+    assert wounded.outcome == alone("lanes,saves"), job.story()
+    assert wounded.recomputed == [2]
 
 
 @pytest.mark.slow
@@ -133,9 +140,9 @@ def test_a_kill_while_the_loop_is_left_restarts_from_the_step_before(job: TrainJ
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form", ["counts", "draws", "saves"])
+@pytest.mark.parametrize("form", ["counts", "draws"])
 def test_a_step_that_can_not_be_repeated_waits(form, job: TrainJob, tmp_path: Path):
     wounded = run(job, tmp_path, 3, form, "5:forward:1")
     assert wounded.outcome == alone(form), job.story()
     assert wounded.recomputed == []
-    assert (form == "saves") == bool(wounded.pending)
+    assert not wounded.pending

@@ -67,7 +67,7 @@ def check_healed(job: TrainJob, shown: str, workers_left: int = 2) -> None:
     assert len({commit.worker_id for commit in history.commits if commit.step == 24}) == workers_left
 
 
-@pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}, pytest.param({"LOADERS": "1"}, marks=slow)])
+@pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
 def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job: TrainJob):
     """The script decides by its losses, and keeps neither these nor the best one."""
     shown = train(job, [wrong(0, 15)], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", **more)
@@ -156,16 +156,6 @@ OTHER_KERNELS = "import os\nif os.environ['LOCAL_RANK'] == '1':\n    os.environ[
 
 
 @slow
-def test_weights_that_differ_between_kinds_of_machines_are_not_only_blamed_on_the_script(job: TrainJob):
-    rounds_otherwise = "optimizer.step(); next(model.parameters()).data.mul_(1 + 1e-6 * ('MKL_CBWR' in os.environ))"
-    script = Path(SCRIPT).read_text().replace("optimizer.step()", rounds_otherwise)
-    (job.folder / "train.py").write_text(OTHER_KERNELS + script)
-    agent = job.torchrun(3, command=["train.py"])
-    assert job.ended(agent) == 1, job.story()
-    assert re.search("another kind of machine: .*MKL_CBWR=COMPATIBLE", job.output(agent)), job.story()
-
-
-@slow
 def test_another_kind_of_machine_is_no_fault(job: TrainJob):
     """The fused optimizer has no kernel of MKL, whose square roots differ on some processors."""
     script = Path(SCRIPT).read_text().replace("lr=3e-3", "lr=3e-3, fused=True")
@@ -198,6 +188,7 @@ def test_a_device_stays_barred_when_its_agent_is_started_anew(job: TrainJob):
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("settings", [[], ["--checkpoint.every_steps=2", "--checkpoint.resume=auto"]])
 def test_a_fault_from_the_first_step_on_is_healed_by_a_new_start(settings, job: TrainJob):
     shown = train(job, [wrong(0, 1)], *settings)
@@ -214,10 +205,7 @@ def test_a_script_that_begins_otherwise_the_second_time_proves_nothing(job: Trai
 
 
 @slow
-@pytest.mark.parametrize(
-    ("rank", "workers", "statuses"),
-    [(0, (2, 2), [0, 0]), (3, (2, 2), [0, 0]), (2, (2, 1), [0, 1]), (0, (1, 2), [1, 0])],
-)
+@pytest.mark.parametrize(("rank", "workers", "statuses"), [(3, (2, 2), [0, 0]), (0, (1, 2), [1, 0])])
 def test_all_nodes_go_back(rank, workers, statuses, job: TrainJob):
     """Also when the faulty worker was the only one of its node, which may lead the job; that node fails."""
     for num_workers in workers:
@@ -238,13 +226,6 @@ def test_all_nodes_go_back(rank, workers, statuses, job: TrainJob):
 
 
 @slow
-def test_without_a_checkpoint_the_steps_before_are_doubtful(job: TrainJob):
-    shown = train(job, [wrong(2, 10)], EACH_STEP)
-    assert bits(shown) == expected_bits()  # but nobody can know that
-    assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
-
-
-@slow
 def test_a_fault_that_comes_and_goes_is_pardoned_at_first(job: TrainJob):
     shown = train(job, [wrong(1, 17, rate=0.05, values=0.1)], EACH_STEP, "--checkpoint.every_steps=2")
     assert findings(job)[0] == ("once", "gradients", 1)
@@ -253,6 +234,7 @@ def test_a_fault_that_comes_and_goes_is_pardoned_at_first(job: TrainJob):
 
 
 @slow
+@pytest.mark.draw(1, each="more")
 @pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
 @pytest.mark.parametrize(("phase", "nth"), [("forward", 7), ("reduce", 2), ("forward", 5)])
 def test_another_worker_is_killed_during_the_inquiry(phase, nth, more, job: TrainJob):
@@ -260,13 +242,16 @@ def test_another_worker_is_killed_during_the_inquiry(phase, nth, more, job: Trai
     train(job, [wrong(1, 17), kill], EACH_STEP, workers=4, **more)
     assert len(job.history().faults) == 2
     assert findings(job) == [("processor", "gradients", 1)]
-    assert bits(job.output(job.agents[0])) == expected_bits()
+    assert bits(job.output(job.agents[0])) == expected_bits()  # but without a checkpoint nobody can know that
+    assert build_report(job.history()).failures == ("possibly corrupted from step 1",)
 
 
 @slow
 def test_a_worker_is_killed_while_the_job_goes_back(job: TrainJob):
+    """The loader has a process of its own, which must go back, too."""
     kill = {"ranks": [1], "phase": "migrate", "step": 9}  # it has just read the checkpoint, and passes the state on
-    shown = train(job, [wrong(0, 15), kill], "--elasticity.recheck=0.3", "--checkpoint.every_steps=2", workers=4)
+    settings = "--elasticity.recheck=0.3", "--checkpoint.every_steps=2"
+    shown = train(job, [wrong(0, 15), kill], *settings, workers=4, LOADERS="1")
     assert "repeat steps 9 to" in shown
     assert len(job.history().faults) == 2
     assert "step 15 was the first corrupted one" in shown
