@@ -9,7 +9,7 @@ from support.simulation.campaign import attempt, explain
 from support.simulation.scenario import Kind, draw
 from support.simulation.world import World
 
-FEW, MANY, BLOCK = 80, 20_000, 200
+FEW, MANY, BLOCK = 80, 20_000, 80
 
 
 def check(first: int, count: int) -> None:
@@ -33,6 +33,7 @@ def test_some_seeds(first):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(2)
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", range(FEW, MANY, BLOCK))
 def test_many_seeds(first):

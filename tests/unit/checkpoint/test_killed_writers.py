@@ -124,6 +124,7 @@ def resumed_run(kind: str, parent: Path, rng: random.Random) -> int:
     return run
 
 
+@pytest.mark.draw(1, each="kind")
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 @pytest.mark.parametrize(
     ("kind", "store"),

@@ -65,6 +65,7 @@ def assert_alike(job, plain, names=None):
                 assert ours[name] == pytest.approx(theirs[name], abs=2e-4), name
 
 
+@pytest.mark.draw(1, each="kind")
 @pytest.mark.parametrize(
     ("kind", "arguments"),
     [

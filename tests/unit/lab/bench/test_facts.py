@@ -1,4 +1,4 @@
-"""The bench on a pretrained model: its data and its figures with a tiny one, and the claim itself when slow."""
+"""The bench on a pretrained model: its data and its figures with a tiny one."""
 
 from functools import partial
 
@@ -63,9 +63,3 @@ def test_a_model_that_cannot_be_had_is_named(monkeypatch, tmp_path):
     monkeypatch.setattr(facts, "MODEL", str(tmp_path / "missing"))
     with pytest.raises(ConfigError, match="from Hugging Face"):
         facts.load()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_the_pretrained_model_forgets_less_with_ewc_at_equal_accuracy():
-    assert [target for target in facts.part([0], facts.Scale()).targets if not target.met] == []

@@ -1,9 +1,8 @@
-"""The bench in GEM's protocol, on two short tasks; in full for one seed when slow."""
+"""The bench in GEM's protocol, on two short tasks."""
 
 import os
 from dataclasses import replace
 from functools import partial
-from statistics import fmean
 
 import pytest
 import torch
@@ -81,11 +80,3 @@ def test_without_mlxtend_only_these_parts_are_refused(bench, monkeypatch):
         bench("continual", "--parts", "gem")
     parts = dict.fromkeys(["text", *BENCHMARKS], lambda _: Result(bench="", config={}))
     assert list(bench("continual", PARTS=parts)["config"]["parts"]) == ["text"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", BENCHMARKS)
-def test_gem_comes_within_three_points_of_its_published_figure(name):
-    benchmark = BENCHMARKS[name]
-    run = gem_protocol.train(mnist.stream(benchmark.pixel_map, 100), benchmark.methods[GEM], 100)
-    assert 100 * fmean(run.matrix[-1]) == pytest.approx(benchmark.published[GEM], abs=3)

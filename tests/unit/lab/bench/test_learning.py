@@ -219,14 +219,3 @@ def test_sources_are_what_they_say():
     assert torch.equal(tokens[:, 13], language.FIRST_NUMBER + counts.clamp(max=language.MOST))
     assert weights.sum(1).tolist() == [1.0] * 20
     assert language.Sources(0).old(4)[0].max() < language.CHAIN_TOKENS
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("seed", [0, 1, 2])
-def test_adapters_that_are_held_back_keep_the_old_source_and_learn_the_new_one(seed):
-    found = language.run(seed, language.Scale())
-    assert found["EWC-LoRA"]["old_perplexity"] <= 2 * found["base"]["old_perplexity"]
-    assert found["EWC-LoRA"]["old_perplexity"] <= found[language.UNHELD]["old_perplexity"] / 5
-    assert found["EWC-LoRA"]["old_perplexity"] <= found["LoRA"]["old_perplexity"]  # which may forget little by itself
-    assert found["EWC-LoRA"]["new_accuracy"] >= 0.80

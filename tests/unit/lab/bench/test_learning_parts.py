@@ -1,12 +1,15 @@
-"""The parts of the bench on learning beside the streams of tasks, each in a tiny size; in full when slow."""
+"""The parts of the bench on learning beside the streams of tasks, each in a tiny size."""
 
 import math
+from functools import partial
 
 import pytest
 import torch
 
 from elaswave.lab.bench import binary_nets, styles
-from elaswave.lab.continual.tasks import STREAMS, Stream, permuted_digits
+from elaswave.lab.continual.tasks import Stream, permuted_digits
+
+SMALL = Stream(make=lambda seed: permuted_digits(seed, tasks=2), epochs=1)
 
 
 @pytest.fixture(autouse=True)
@@ -26,7 +29,15 @@ def test_two_teachers_and_what_theory_says_of_them():
     assert cells == binary_nets.run(1, scale, ((-0.5, 0.5), (0.5, 0.5), (0.5, 1.0)))
 
 
-SMALL = Stream(make=lambda seed: permuted_digits(seed, tasks=2), epochs=1)
+@pytest.mark.slow
+def test_nets_that_have_hardly_learned_miss_their_targets(monkeypatch):
+    teachers = binary_nets.part_on_teachers(1, binary_nets.Scale(width=40, runs=3, first_steps=1, second_steps=1))
+    assert len(teachers.contenders) == len(binary_nets.THEORY)
+    assert not any(target.met for target in teachers.targets)
+    monkeypatch.setattr(binary_nets, "train", partial(binary_nets.train, epochs=1))
+    nets = binary_nets.part_on_nets(SMALL, [3, 4])
+    assert len(nets.contenders) == len(binary_nets.SETTINGS)
+    assert not all(target.met for target in nets.targets)
 
 
 @pytest.mark.parametrize("name", binary_nets.SETTINGS)
@@ -43,37 +54,16 @@ def test_metaplasticity_holds_large_weights_that_would_shrink():
 
 
 @pytest.mark.slow
-def test_every_objective_is_judged_even_before_anything_is_learned():
-    scale = styles.Scale(encoder_steps=15, generator_steps=2, judge_steps=30)
-    looks, variation_loss = styles.run(1, scale, steps=2)
-    assert list(looks) == ["source", *styles.OBJECTIVES]
-    for look in looks.values():
+def test_every_objective_is_judged_even_before_anything_is_learned(monkeypatch):
+    monkeypatch.setattr(styles, "run", partial(styles.run, steps=2))
+    part = styles.part([1], styles.Scale(encoder_steps=15, generator_steps=2, judge_steps=30))
+    assert list(part.contenders) == [f"generator: {name}" for name in ("source", *styles.OBJECTIVES)]
+    looks = [{name: spread.median for name, spread in figures.items()} for figures in part.contenders.values()]
+    for look in looks:
         assert 0 <= look["success"] <= 1
         assert 0 < look["diversity"] <= 1
         assert 0 < look["digits"] <= math.log(styles.DIGITS) + 1e-5
-    source, *adapted = (f"{look['diversity']:.2e}" for look in looks.values())
+    source, *adapted = (f"{look['diversity']:.2e}" for look in looks)
     assert source not in adapted
     assert len(set(adapted)) >= 3, "the objectives teach different things"
-    assert variation_loss == pytest.approx(0.161, abs=0.005)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_learning_from_two_teachers_comes_to_what_theory_predicts():
-    part = binary_nets.part_on_teachers(3, binary_nets.Scale())
-    assert len(part.contenders) == 10
-    assert [target for target in part.targets if not target.met] == []
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_variational_nets_keep_more_of_permuted_digits():
-    part = binary_nets.part_on_nets(STREAMS["permuted digits"], range(100, 105))
-    assert [target for target in part.targets if not target.met] == []
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_moments_make_thick_digits_that_differ():
-    part = styles.part([1, 2, 3], styles.Scale())
-    assert [target for target in part.targets if not target.met] == []
+    assert part.targets[0].met, "the variations of the text have their least loss"

@@ -91,6 +91,7 @@ def test_theory_has_a_limit_that_no_longer_depends_on_beta():
     assert warm - coldest > 0.01
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     "cell", [(0.0, 2.0), *(pytest.param(one, marks=pytest.mark.slow) for one in THEORY if one != (0.0, 2.0))]
 )
