@@ -106,15 +106,19 @@ def measured(tmp_path, *words):
     return overhead.run(parser.parse_args(["--config", str(path), "--repetitions", "1", "--steps", "1", *words]))
 
 
-@pytest.mark.parametrize("with_fsdp", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_all_contenders_train_the_same(tmp_path, with_fsdp):
-    sharded = [f"{name}, sharded transformer" for name in (f"{EXACT}, loop", "torch FSDP2")]
-    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B, *(sharded if with_fsdp else ())]
+def test_all_contenders_train_the_same(tmp_path):
+    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B]
     result = measured(tmp_path, "--contenders", *names)  # refuses losses that differ
     assert list(result.contenders) == names
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
     bare = result.contenders[FAST + BARE]["snapshots_mib"].median
     assert result.contenders[EXACT]["snapshots_mib"].median > bare > 0
+
+
+@pytest.mark.slow
+def test_a_sharded_loop_trains_the_same_as_fsdp2(tmp_path):
+    names = [f"{name}, sharded transformer" for name in (f"{EXACT}, loop", "torch FSDP2")]
+    assert list(measured(tmp_path, "--contenders", *names).contenders) == names  # refuses losses that differ
 
 
 @pytest.mark.slow

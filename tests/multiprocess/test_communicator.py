@@ -74,6 +74,7 @@ def every_operation(me: Rank) -> str:
     return "ok"
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("members", "transport"),
     [

@@ -42,6 +42,7 @@ OPERATIONS: dict[str, Callable[[Group, torch.Tensor], object]] = {
 }
 
 
+@pytest.mark.draw(4)
 @pytest.mark.parametrize(("operation", "transport"), in_turns(OPERATIONS, ["auto", "shm", "tcp"]))
 def test_a_wait_for_a_member_that_has_closed_ends(operation: str, transport: str) -> None:
     """The link's end is reported, and the wait is over long before its timeout although no view has come."""

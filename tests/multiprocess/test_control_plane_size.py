@@ -35,6 +35,7 @@ def service(seed=("127.0.0.1", 0), nodes=2, workers=1):
     )
 
 
+@pytest.mark.draw(1, each="ends")
 @pytest.mark.parametrize("ends", [True, pytest.param(False, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("busy", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_a_busy_service_sends_heartbeats_and_one_that_hangs_is_given_up(busy, ends, monkeypatch):

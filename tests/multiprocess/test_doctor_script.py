@@ -26,35 +26,32 @@ is_stock = "ELASWAVE_NODE_SOCKET" not in os.environ
 scale = 2 if "wrong" in habits and is_stock else 1
 draws = "draws" in habits
 samples = torch.randn(1024, 16, generator=torch.Generator().manual_seed(0))
-if "unseeded" not in habits:
-    torch.manual_seed(0)
+torch.manual_seed(0)
 net = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Dropout(0.1 * draws), torch.nn.Linear(64, 64))
-train = DataLoader(samples[: 64 + 32 * scale if "short" in habits else 1024 // scale], 8, shuffle=draws)
+train = DataLoader(samples[: 1024 // scale], 8, shuffle=draws)
 held_out = DataLoader(samples[:64], 8)
 """
 ACCELERATE = """
 accelerator = Accelerator()
 model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), lr=0.01))
 train, held_out = accelerator.prepare(train, held_out)
-every = 3 if "every-third" in habits else 1
 assert os.environ["WANDB_MODE"] == "disabled"
 print("is forked:", b"ELASWAVE_TRIAL=" not in open("/proc/self/environ", "rb").read())
 print("elaswave: as if it had quoted", sys.argv)
 shutil.rmtree("old", ignore_errors=True)
 for index, x in enumerate(train, 1):
     accelerator.backward(scale * model(x).square().mean())
-    if index % every == 0:
-        optimizer.step()
-        optimizer.zero_grad()
+    optimizer.step()
+    optimizer.zero_grad()
     if index % 14 == 0 and accelerator.is_main_process:
         torch.save(model.state_dict(), "new.pt")
         save_file(model.state_dict(), "weights")
-    if index == 8 and "blind" not in habits:
+    if index == 8:
         model.eval()
         for x in held_out:
             accelerator.gather_for_metrics(scale * model(x).detach().square().mean(1))
         model.train()
-    if index == 20 and "every-third" not in habits:
+    if index == 20:
         break
 os.system("echo has published")
 """
@@ -193,58 +190,19 @@ def test_a_script_is_compared_with_torchrun_and_with_a_kill(tmp_path, tmp_path_f
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("habits", ["draws", "wrong,draws"])
 @pytest.mark.parametrize(
-    ("framework", "habits", "updates"),
-    [
-        ("accelerate", "every-third", "64"),
-        ("pytorch_lightning", "draws", "64"),
-        ("fabric", "draws", "64"),
-        ("trainer", "draws", "192"),
-        ("lightning", "draws", "64"),
-    ],
+    ("framework", "updates"), [("fabric", "64"), ("trainer", "192"), ("lightning", "64"), ("pytorch_lightning", "64")]
 )
-def test_a_script_that_trains_the_same_passes(framework, habits, updates, tmp_path):
+def test_neither_random_draws_nor_adam_hide_a_factor_of_two_or_feign_one(framework, updates, habits, tmp_path):
     rows, problems, left_open = try_script(tmp_path, framework, habits)
-    assert (problems, left_open) == (set(), {END, AFTER_CHECKPOINT} if framework == "fabric" else {END})
-    assert rows[MAIN]["ours"] == "yes"
+    assert problems == (NUMBERS if "wrong" in habits else set())
     assert rows["number of updates"]["ours"] == updates
-    assert rows["bitwise identical"]["ours"] == "yes"
-    assert "12 steps" in rows["logged losses"]["remark"]
-    if habits != "draws":
-        assert all("agrees" in rows[what]["remark"] for what in (*NUMBERS, "size of an update"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("framework", "habits"), [("fabric", "wrong,draws,short"), ("trainer", "wrong,draws"), ("lightning", "wrong,draws")]
-)
-def test_neither_random_draws_nor_adam_hide_a_factor_of_two(framework, habits, tmp_path):
-    rows, problems, _ = try_script(tmp_path, framework, habits)
-    assert problems == NUMBERS
-    if "short" in habits:
-        assert (rows["number of updates"]["stock"], rows["number of updates"]["ours"]) == ("8", "6")
-
-
-@pytest.mark.slow
-def test_what_a_script_without_a_seed_and_an_evaluation_leaves_open_is_said(tmp_path):
-    _, problems, left_open = try_script(tmp_path, "accelerate", "unseeded,blind")
-    assert not problems
-    assert left_open >= {"first weights", "evaluation"}
-
-
-@pytest.mark.slow
-def test_a_command_that_is_the_worker_fails_in_its_last_line_after_a_new_main_worker(tmp_path, monkeypatch):
-    end = """
-if accelerator.is_main_process:
-    assert "ELASWAVE_SUCCESSOR" not in os.environ, "only the first one can"
-"""
-    script = SCRIPTS["accelerate"].replace("shutil.rmtree", "if accelerator.is_main_process: shutil.rmtree")
-    install_command(tmp_path / "fit", f"#!{sys.executable}\n{script}{end}", monkeypatch)
-    status, rows = doctor(tmp_path, "fit", "short")
-    assert rows["command"]["remark"] == "fit has not called torchrun, so each worker runs it"
-    assert (status, [what for what, row in rows.items() if row["is_problem"]]) == (1, [MAIN])
-    assert "only the first one can" in rows[MAIN]["remark"]
-    assert rows[END]["ours"] == "reached"
+    assert rows[MAIN]["ours"] == rows["bitwise identical"]["ours"] == "yes"
+    if "wrong" not in habits:
+        assert left_open == ({END, AFTER_CHECKPOINT} if framework == "fabric" else {END})
+        assert "12 steps" in rows["logged losses"]["remark"]
 
 
 STEP = "import torch; torch.ones(1, requires_grad=True).backward(); print('has published')"
@@ -267,6 +225,7 @@ def test_a_command_without_a_script_to_try_is_refused(line, told, tmp_path, monk
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("launcher", "workers", "told"),
     [

@@ -1,4 +1,4 @@
-"""Whatever the documents tell people to type is understood as it stands; `-m slow` runs it."""
+"""Whatever the documents tell people to type is understood as it stands; `-m slow` runs a drawn document."""
 
 import io
 import re
@@ -23,6 +23,7 @@ BEFORE = {"configs/train/lora.toml": "configs/train/importance.toml"}
 """Documents that say that they use what another one makes."""
 ELSEWHERE = ("bench", "inject", "serve", "top")
 """What takes long, or needs a job beside it; tests of their own run these."""
+DOWNLOADS = ("configs/train/smollm2.toml",)  # and its job is started by torchrun
 OWN_SCRIPT = "train.py"  # the reader's, unless the document has it
 SHORTER = {"simulate": ("--days", "0.5"), "doctor": ("--burn-in", "1")}
 """What a command is given besides, so that it takes seconds in place of minutes."""
@@ -71,22 +72,28 @@ def test_a_launch_on_a_line_of_its_own_is_complete():
     assert [words for words in launches if "--workers" not in words] == []
 
 
+def can_be_typed(words: tuple[str, ...], document: str) -> bool:
+    is_elsewhere = words[1] in ELSEWHERE and "--keep" not in words
+    lacks_script = OWN_SCRIPT in words and OWN_SCRIPT not in dict(SCRIPT.findall((ROOT / document).read_text()))
+    is_for_gpus = "-m" in words  # a framework's recipe; the tests of its adapter run a small one
+    return not (is_elsewhere or lacks_script or is_for_gpus)
+
+
+def typed_in(document: str) -> list[tuple[str, ...]]:
+    return [words for words in SESSIONS.get(document, ()) if can_be_typed(words, document)]
+
+
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("document", SESSIONS)
+@pytest.mark.parametrize("document", [name for name in SESSIONS if typed_in(name) and name not in DOWNLOADS])
 def test_a_document_can_be_typed_from_top_to_bottom(document, tmp_path):
     """In a folder that has nothing but the configs, the examples, and README.md as a text to train on."""
     for name in ("configs", "examples", "README.md"):
         (tmp_path / name).symlink_to(ROOT / name)
     for name, script in SCRIPT.findall((ROOT / document).read_text()):
         (tmp_path / name).write_text(script)
-    for words in [*SESSIONS.get(BEFORE.get(document, ""), ()), *SESSIONS[document]]:
-        if words[1] in ELSEWHERE and "--keep" not in words:
-            continue
-        if OWN_SCRIPT in words and not (tmp_path / OWN_SCRIPT).exists():
-            continue
-        if "-m" in words:  # a framework's recipe for GPUs; the tests of its adapter run a small one
-            continue
+    for words in [*typed_in(BEFORE.get(document, "")), *typed_in(document)]:
         command = [ELASWAVE, *words[1:], *SHORTER.get(words[1], ())]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1500, check=False)
         told = done.stdout[-3000:] + done.stderr[-3000:]

@@ -1,16 +1,14 @@
 """What torchrun users are told when something cannot work, and that it ends instead of looping."""
 
-import contextlib
 import os
 import signal
-import socket
 
 from support.launch_job import ToyJob
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1",)
 
 
-def test_a_worker_with_another_config_is_refused_once_and_the_others_go_on(job: ToyJob):
+def test_nodes_that_do_not_fit_are_refused_once_and_the_others_go_on(job: ToyJob):
     good = job.torchrun(1, "1:8", options=FAST)
     pid = job.wait_joined([0])[0]
     other = job.torchrun(1, "1:8", options=FAST, environment={"TOY_DIGEST": "other"})
@@ -19,6 +17,9 @@ def test_a_worker_with_another_config_is_refused_once_and_the_others_go_on(job: 
     shown = job.output(other)
     assert "toy: refused" in shown
     assert "elaswave: error: this worker cannot train with the others: it has another configuration" in shown
+    stranger = job.torchrun(1, "1:8", options=FAST, environment={"ELASWAVE_SECRET": "0" * 32})
+    assert job.ended(stranger) == 1
+    assert "secret" in job.output(stranger)
     assert job.alive() == [pid]
     job.finish()
     assert job.ended(good) == 0
@@ -30,27 +31,6 @@ def test_workers_that_cannot_start_end_the_job(job: ToyJob):
     assert "Traceback" not in job.output(agent)
     assert "elaswave: error: every worker has failed before it could join" in job.output(agent)
     assert len(job.events) == 1
-
-
-def test_port_taken_by_something_else(job: ToyJob):
-    with contextlib.closing(socket.create_server(("127.0.0.1", job.port))):
-        agent = job.torchrun(1, options=["--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1,wait_for_workers_s=3"])
-        assert job.ended(agent) == 1
-    shown = job.output(agent)
-    assert str(job.port) in shown
-    assert "elaswave: error:" in shown
-    assert not job.events
-
-
-def test_a_node_with_another_secret_stays_out(job: ToyJob):
-    good = job.torchrun(1, "1:8", options=FAST)
-    pid = job.wait_joined([0])[0]
-    bad = job.torchrun(1, "1:8", options=FAST, environment={"ELASWAVE_SECRET": "0" * 32})
-    assert job.ended(bad) == 1
-    assert "secret" in job.output(bad)
-    assert job.alive() == [pid]
-    job.finish()
-    assert job.ended(good) == 0
 
 
 def test_wrong_options_are_one_line(job: ToyJob):

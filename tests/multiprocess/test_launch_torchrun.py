@@ -2,15 +2,13 @@
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.agents import LOOK_S, TORCHRUN
+from support.agents import TORCHRUN
 from support.launch_job import Event, ToyJob
 
-from elaswave.base.clock import Deadline
 from elaswave.launch import bootstrap
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1,leave_timeout_s=10",)
@@ -86,10 +84,7 @@ def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     spare = job.wait(is_spare)["pid"]
     job.wait(lambda event: event["event"] == "ready" and event["pid"] == spare)
     job.finish()
-    deadline = Deadline(60.0)
-    while Path(f"/proc/{spare}").exists():  # until the agent has seen its end
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
+    job.wait_until(lambda: not Path(f"/proc/{spare}").exists())  # the agent has seen its end
     last.touch()
     assert job.ended(agent) == 0
     assert "spares end before" not in job.output(agent)

@@ -96,6 +96,7 @@ def test_survivors_pass_without_those_that_never_come(victims, tmp_path):
         assert max(map(ranks.result, survivors)) <= SIZE / 2
 
 
+@pytest.mark.draw(6)
 @pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 60))])
 def test_survivors_gather_the_same_values_at_whichever_message_a_worker_fails(seed):
     draw = random.Random(seed)

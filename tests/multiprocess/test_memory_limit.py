@@ -69,14 +69,6 @@ def start(job: ToyJob, cgroup: Path, limit_mb: int, script: str, *options: str):
     return job.start(command, {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "1", "ELASWAVE_SPARE_DELAY_S": "0"})
 
 
-def wait_until(job: ToyJob, condition) -> None:
-    deadline = Deadline(120)
-    while not condition():
-        assert job.agents[0].poll() is None, job.story()
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
-
-
 def kills_in(cgroup: Path) -> int:
     return sum(host_memory.numbers_in(cgroup / name).get("oom_kill", 0) for name in COUNTERS)
 
@@ -87,7 +79,7 @@ def events_of(job: ToyJob) -> str:
 
 def test_a_standby_that_does_not_fit_is_not_started(cgroup, job: ToyJob):
     agent = start(job, cgroup, 1400, LOOP.format(data_mb=500), "--max-restarts=3")
-    wait_until(job, lambda: "no standby fits into memory" in job.output(agent))
+    job.wait_until(lambda: "no standby fits into memory" in job.output(agent))
     (job.folder / "ends").touch()
     assert (job.ended(agent), kills_in(cgroup)) == (0, 0), job.story()
 
@@ -95,16 +87,16 @@ def test_a_standby_that_does_not_fit_is_not_started(cgroup, job: ToyJob):
 @pytest.mark.slow
 def test_a_standby_is_ended_before_the_kernel_kills_anything(cgroup, job: ToyJob):
     agent = start(job, cgroup, 2400, LOOP.format(data_mb=600), "--max-restarts=3")
-    wait_until(job, lambda: '"what":"ready"' in events_of(job))
+    job.wait_until(lambda: '"what":"ready"' in events_of(job))
     (job.folder / "grows").touch()
-    wait_until(job, lambda: "the standby was ended to leave the workers their memory" in job.output(agent))
+    job.wait_until(lambda: "the standby was ended to leave the workers their memory" in job.output(agent))
     (job.folder / "ends").touch()
     assert (job.ended(agent), kills_in(cgroup)) == (0, 0), job.story()
 
 
 def test_a_worker_that_is_killed_for_memory_is_reported_as_that(cgroup, job: ToyJob):
     agent = start(job, cgroup, 1500, LOOP.format(data_mb=0), "--nproc-per-node=2", "--max-restarts=0")
-    wait_until(job, lambda: "died" in job.output(agent))
+    job.wait_until(lambda: "died" in job.output(agent))
     (job.folder / "ends").touch()
     assert job.ended(agent) == 0, job.story()
     assert "died: SIGKILL (out of memory)" in job.output(agent)

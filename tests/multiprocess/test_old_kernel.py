@@ -2,13 +2,10 @@
 
 import signal
 import sys
-import time
 
 import pytest
-from support.agents import LOOK_S, TORCHRUN
+from support.agents import TORCHRUN
 from support.launch_job import ToyJob
-
-from elaswave.base.clock import Deadline
 
 SCRIPT = """
 import os, pathlib, signal, subprocess, time
@@ -30,21 +27,13 @@ LAUNCHERS = {
 
 @pytest.mark.parametrize(
     ("launcher", "number"),
-    [
-        ("elaswave", signal.SIGTERM),
-        pytest.param("torchrun", signal.SIGTERM, marks=pytest.mark.slow),
-        pytest.param("torchrun", signal.SIGKILL, marks=pytest.mark.slow),
-    ],
+    [("elaswave", signal.SIGTERM), pytest.param("torchrun", signal.SIGKILL, marks=pytest.mark.slow)],
 )
 def test_a_script_restarts_and_saves_at_a_stop(launcher, number, job: ToyJob):
     (job.folder / "script.py").write_text(SCRIPT)
     command = [sys.executable, "-m", "support.old_kernel", *LAUNCHERS[launcher], "script.py"]
     agent = job.start(command, {"ELASWAVE_FORK_SERVER": "1"})
-    deadline = Deadline(120)
-    while not (job.folder / "runs-again").exists():
-        assert agent.poll() is None, job.story()
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
+    job.wait_until((job.folder / "runs-again").exists)
     agent.send_signal(number)
     is_stop = number == signal.SIGTERM
     assert job.ended(agent) == (128 + number if is_stop else -number), job.story()

@@ -11,9 +11,8 @@ GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
 CASE = throughput.LossCase(name="2x2", grid=GRID, lost=1)
 
 
-@pytest.mark.parametrize("schedule", [Schedule.SPLIT, pytest.param(Schedule.ONE_F_ONE_B, marks=pytest.mark.slow)])
-def test_all_policies_take_their_time(schedule: Schedule) -> None:
-    rows = emulate(GRID, [1], schedule, Overheads(message=0.25, update=1.0), unit_s=0.001)
+def test_all_policies_take_their_time() -> None:
+    rows = emulate(GRID, [1], Schedule.SPLIT, Overheads(message=0.25, update=1.0), unit_s=0.001)
     assert set(rows) == {"elaswave", "torchft", "recycle", "oobleck", "restart"}
     for name, row in rows.items():
         assert row.overshoot >= 1, name

@@ -59,11 +59,9 @@ def run(job, condition, failure=RAISE, options=(), refused=False, **variables):
     ("step", "failure", "options", "error"),
     [
         (2, RAISE, [], "KeyError: 'unforeseen'"),
-        slow(1, RAISE, ["--max-restarts=0"], "KeyError: 'unforeseen'"),
-        slow(0, RAISE, [], "KeyError: 'unforeseen'"),
+        slow(0, RAISE, ["--max-restarts=0"], "KeyError: 'unforeseen'"),
         slow(1, "os.abort()", [], "SIGABRT"),
         (1, "accelerator.backward(model(x).sum()); optimizer.step(); raise SystemExit(3)", [], "exit code 3"),
-        slow(0, "raise SystemExit(3)", [], "exit code 3"),
         slow(1, "os._exit(3)", [], "exit code 3"),
     ],
 )

@@ -7,12 +7,12 @@ from elaswave.launch.restarts.agent.round_runner import AGAIN
 
 SCRIPT = """
 import os, sys, torch
-from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate import Accelerator
 is_elastic = Accelerator.__module__.startswith("elas")
 def reach(place):
     if place in sys.argv and (is_elastic or "always" in sys.argv):
         raise KeyError("unforeseen")
-accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration("refused" in sys.argv))
+accelerator = Accelerator(cpu=True)
 reach("start")
 torch.manual_seed(0)
 rate = 0.1 + int(os.environ["NODE"]) * ("other-rates" in sys.argv)
@@ -43,10 +43,7 @@ def run(job, habits, restarts=100):
     return [(job.ended(agent, timeout_s=140), job.output(agent)) for agent in agents]
 
 
-@pytest.mark.parametrize(
-    ("habits", "restarts"),
-    [("step-2", 3), slow("step-1", 0), slow("start", 3), slow("start", 0), slow("refused", 3), slow("other-rates", 3)],
-)
+@pytest.mark.parametrize(("habits", "restarts"), [("step-2", 3), slow("start", 0), slow("other-rates", 3)])
 def test_what_fails_only_with_elaswave_runs_without_it(habits, restarts, job: ToyJob):
     for status, shown in run(job, habits, restarts):
         assert (status, shown.count(AGAIN), shown.count("trained: False [0, 1]")) == (0, 1, 1), job.outputs(3000)

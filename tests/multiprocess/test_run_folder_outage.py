@@ -3,14 +3,10 @@
 import os
 import signal
 import sys
-import time
 
 import pytest
 from support import warm
-from support.agents import LOOK_S
 from support.launch_job import ToyJob
-
-from elaswave.base.clock import Deadline
 
 SITE = """
 import os
@@ -69,20 +65,12 @@ def start(job: ToyJob, script: str, *options: str):
     return job.start(command, {"PYTHONPATH": paths, "ELASWAVE_FORK_SERVER": "1"})
 
 
-def wait_until(job: ToyJob, condition) -> None:
-    deadline = Deadline(150)
-    while not condition():
-        assert job.agents[0].poll() is None, job.story()
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
-
-
 @pytest.mark.parametrize("kind", ["fails", pytest.param("stalls", marks=pytest.mark.slow)])
 def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     launcher = start(job, PLAIN.format(kind=kind), "--workers=1")
-    wait_until(job, (job.folder / "ready").exists)
+    job.wait_until((job.folder / "ready").exists)
     launcher.terminate()
-    wait_until(job, (job.folder / "saved").exists)
+    job.wait_until((job.folder / "saved").exists)
     (job.folder / "outage").unlink()
     assert job.ended(launcher) == 128 + signal.SIGTERM, job.story()
     shown = job.output(launcher)
@@ -90,13 +78,14 @@ def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     assert "ended with an error:" in shown, "the agent has got the worker's report"
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("first_step", "victim", "spares"),
     [(1, 1, 0), pytest.param(3, 1, 1, marks=pytest.mark.slow), pytest.param(3, 0, 0, marks=pytest.mark.slow)],
 )
 def test_survivors_live_on_and_a_replacement_waits_for_the_storage(first_step, victim, spares, job: ToyJob):
     launcher = start(job, LOOP.format(first_step=first_step, victim=victim), "--workers=2", f"--spares={spares}")
-    wait_until(job, lambda: (job.folder / "ready").exists() or "wait for a new main worker" in job.output(launcher))
+    job.wait_until(lambda: (job.folder / "ready").exists() or "wait for a new main worker" in job.output(launcher))
     (job.folder / "outage").unlink()
     assert job.ended(launcher, 150) == 0, job.story()
     shown = job.output(launcher)

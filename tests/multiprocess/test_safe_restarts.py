@@ -4,16 +4,13 @@ import json
 import re
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
 import torch
-from support.agents import LOOK_S
 from support.launch_job import ToyJob
 from support.warm import Process
 
-from elaswave.base.clock import Deadline
 from elaswave.cli import check, inject, report, top
 from elaswave.errors import ConfigError
 from elaswave.run.monitor.runs import read_history
@@ -41,13 +38,6 @@ def resumes_in(output: str) -> list[tuple[int, int]]:
 
 def run_of(job: ToyJob) -> Path:
     return job.folder / "runs" / "latest"
-
-
-def wait_until(job: ToyJob, condition) -> None:
-    deadline = Deadline(120.0)
-    while not condition():
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
 
 
 def test_resume_arguments_come_with_the_first_checkpoint_and_no_kill_cuts_it(job: ToyJob):
@@ -109,7 +99,7 @@ def test_faults_come_at_their_steps_and_top_and_report_show_the_restarts(job: To
 @pytest.mark.slow
 def test_a_fault_is_injected_into_a_live_script(job: ToyJob):
     agent = start(job, "--kills node-13-0", RESUMES)
-    wait_until(job, lambda: read_history(run_of(job)).run.step == 12)
+    job.wait_until(lambda: read_history(run_of(job)).run.step == 12)
     with pytest.raises(ConfigError, match="needs an elastic job"):
         inject.run(["slow", "0", "--run", str(run_of(job))])
     assert inject.run(["kill", "0", "--run", str(run_of(job))]) == 0
@@ -121,7 +111,7 @@ def test_a_fault_is_injected_into_a_live_script(job: ToyJob):
 def test_the_record_outlives_the_first_node(habits, job: ToyJob):
     """With `dcp`, the new rank 0 has another shard than the one that was lost."""
     agents = [start(job, f"--kills node-9-0 --habits waits-for-second {habits}", RESUMES, "1:2") for _ in range(2)]
-    wait_until(job, lambda: read_history(run_of(job)).run.step == 8)
+    job.wait_until(lambda: read_history(run_of(job)).run.step == 8)
     (job.folder / "go").touch()
     assert sorted(job.ended(agent) for agent in agents) == [-signal.SIGKILL, 0], job.story()
     assert resumes_in("".join(map(job.output, agents))) == [(5, 3)], job.story()
@@ -202,6 +192,7 @@ while engine.global_steps < 16:
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1, each="framework")
 @pytest.mark.parametrize(("variables", "status"), [(RESUMES, 0), ({}, 1)], ids=["resumes", "ignores"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_framework_that_is_not_elastic_restarts_safely(framework, variables, status, job: ToyJob):

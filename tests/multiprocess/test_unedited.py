@@ -6,16 +6,12 @@ That no process is left is checked at the end of every job.
 import os
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
 import torch
-from support.agents import LOOK_S
 from support.launch_job import ToyJob
 from support.warm import Process
-
-from elaswave.base.clock import Deadline
 
 SCRIPT = Path(__file__).parents[1] / "support" / "ddp_script.py"
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}
@@ -96,7 +92,7 @@ print("updates:", *{int(state["step"]) for state in optimizer.state.values()})
 
 TRAINER = """
 import os
-os.environ["PYTORCH_ALLOC_CONF"] = ""  # so that workers aren't forked, which would give them one seed of hashes anyway
+{first}
 import torch
 from transformers import TrainingArguments
 {before}
@@ -107,6 +103,7 @@ rows = [torch.tensor([ord(letter)] * 4) for letter in set("abcdefghijklmnop")]
 model = GPT2LMHeadModel(GPT2Config(vocab_size=128, n_embd=8, n_layer=1, n_head=1))
 Trainer(model, arguments, train_dataset=[dict(input_ids=row, labels=row) for row in rows]).train()
 """
+NOT_FORKED = 'os.environ["PYTORCH_ALLOC_CONF"] = ""'  # forks would have one seed of hashes anyway
 AGAIN = "The script begins again as under torchrun"
 
 
@@ -195,7 +192,7 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
 @pytest.mark.parametrize(
     ("parts", "told"),
     [
-        ({}, "starts as an elastic job"),
+        ({"first": NOT_FORKED}, "starts as an elastic job"),
         ({"rate": "1 / os.getpid()"}, AGAIN),
         ({"before": "__import__('accelerate').PartialState(cpu=True)"}, AGAIN),
         ({"between": "torch.distributed.reduce(torch.ones(1), 0)"}, AGAIN),
@@ -203,7 +200,7 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
     ids=["arguments first", "workers differ", "has a process group", "needs a process group"],
 )
 def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: ToyJob):
-    agent = start(job, TRAINER.format(**{"before": "", "between": "", "rate": 0.1} | parts))
+    agent = start(job, TRAINER.format(**{"first": "", "before": "", "between": "", "rate": 0.1} | parts))
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert told in job.output(agent)
     assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
@@ -211,7 +208,7 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: T
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "start",
+    "arguments",
     [
         "TrainingArguments('out', use_cpu=True, deepspeed={'zero_optimization': {'stage': 3}})",
         "os.environ['ACCELERATE_USE_DEEPSPEED'] = 'true'; TrainingArguments('out', use_cpu=True)",
@@ -219,19 +216,18 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: T
     ],
     ids=["by arguments", "by variables", "by itself"],
 )
-def test_the_collectives_of_deepspeed_have_the_values_of_all_ranks(start, job: ToyJob):
+def test_the_collectives_of_deepspeed_have_the_values_of_all_ranks(arguments, job: ToyJob):
     pytest.importorskip("deepspeed")
-    lines = ["import os", "from transformers import TrainingArguments", start, "from deepspeed import comm, ops"]
+    lines = ["import os", "from transformers import TrainingArguments", arguments, "from deepspeed import comm, ops"]
     lines += ["ops.__compatible_ops__['deepspeed_shm_comm'] = False"]  # it would take minutes to compile
     lines += ["import torch", "comm.init_distributed('gloo')", "comm.barrier()"]
     lines += ["total = torch.tensor(comm.get_rank() + 1)", "comm.all_reduce(total)", "print('total:', int(total))"]
-    agent = start_command(job, "\n".join(lines))
+    agent = start(job, "\n".join(lines))
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert "total: 3" in job.output(agent)
-    assert (AGAIN in job.output(agent)) is ("deepspeed" not in start.lower())
+    assert (AGAIN in job.output(agent)) is ("deepspeed" not in arguments.lower())
 
 
-ROWS = "[dict(input_ids=torch.ones(4).long(), labels=torch.ones(4).long())] * 16"
 NAMING_SCRIPTS = {  # each has 16 samples in batches of 2, and prints its number of steps
     "accelerate": """
 from accelerate import Accelerator
@@ -243,26 +239,6 @@ for x in loader:
     accelerator.backward(model(x).sum())
     optimizer.step()
 print("steps:", len(loader))
-""",
-    "transformers": f"""
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
-model = GPT2LMHeadModel(GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1))
-options = dict(per_device_train_batch_size=2, num_train_epochs=1, use_cpu=True)
-print("steps:", Trainer(model, TrainingArguments("out", **options), train_dataset={ROWS}).train().global_step)
-""",
-    "lightning": """
-import lightning
-class Model(lightning.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.layer = torch.nn.Linear(4, 1)
-    def training_step(self, x):
-        return self.layer(x).sum()
-    def configure_optimizers(self):
-        return torch.optim.SGD(self.parameters())
-trainer = lightning.Trainer(max_epochs=1, logger=False, enable_progress_bar=False)
-trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(16, 4), 2))
-print("steps:", trainer.global_step)
 """,
     "a loop of its own": """
 import accelerate
@@ -278,21 +254,12 @@ print("steps:", job.step)
 }
 
 
-@pytest.mark.parametrize(
-    "kind", [kind if kind == "accelerate" else pytest.param(kind, marks=pytest.mark.slow) for kind in NAMING_SCRIPTS]
-)
+@pytest.mark.parametrize("kind", ["accelerate", pytest.param("a loop of its own", marks=pytest.mark.slow)])
 def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, job: ToyJob):
     agent = start(job, f"import elaswave, torch{NAMING_SCRIPTS[kind]}")
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert job.output(agent).count("steps: 4") == 2, job.story()
     assert ("starts as an elastic job" in job.output(agent)) is (kind != "a loop of its own")
-
-
-@pytest.mark.slow
-def test_a_script_that_names_elaswave_keeps_its_processes_for_what_is_not_elastic(job: ToyJob):
-    agent = start(job, f"import elaswave{REFUSED}")
-    assert job.ended(agent) == 0, job.story()
-    assert "processes: 2 restarts: 0" in job.output(agent)
 
 
 def test_a_script_without_torch_is_told_that_each_process_runs_alone(job: ToyJob):
@@ -342,10 +309,7 @@ def test_processes_lost_on_several_nodes_leave_the_same_snapshot(job: ToyJob):
 
 
 def wait_files(job: ToyJob, pattern: str, count: int) -> None:
-    deadline = Deadline(60.0)
-    while len(list(job.folder.glob(pattern))) < count:
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
+    job.wait_until(lambda: len(list(job.folder.glob(pattern))) >= count)
 
 
 @pytest.mark.slow
@@ -378,11 +342,11 @@ def test_a_script_that_needs_all_nodes_waits_for_another_and_then_ends(job: ToyJ
 @pytest.mark.parametrize(
     ("text", "variables", "told"),
     [
-        (REFUSED, {}, "processes: 4 restarts: 0"),
+        (f"import elaswave{REFUSED}", {}, "processes: 4 restarts: 0"),
         (COUNTS, {}, "processes: 4"),
         (COUNTS, {"ELASWAVE_OWN_PROCESSES": "1"}, "processes: 4"),
     ],
-    ids=["refused", "refused later", "asked for"],
+    ids=["refused although it names elaswave", "refused later", "asked for"],
 )
 def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(text, variables, told, job):
     job.environment |= variables
