@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.agents import END_S, LOOK_S, processes_of
 from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
-from support.torchrun_job import CONFIG, MICRO_BATCHES, ROOT, STEPS, TrainJob
+from support.torchrun_job import CONFIG, ROOT, STEPS, TrainJob
 
 from elaswave.base.clock import Deadline
 
@@ -54,18 +54,17 @@ class Session:
 
     def __init__(self, place: Path) -> None:
         self.place = place
-        self.hurry = place / "hurry"
         self._terminals: list[Terminal] = []
 
-    def run(self, *words: str, size: tuple[int, int] = (40, 100)) -> Terminal:
+    def run(self, *words: str) -> Terminal:
         left_out = ("ELASWAVE_", "PET_", "COLUMNS", "LINES")  # the last two would override the terminal's size
         environment = {name: value for name, value in os.environ.items() if not name.startswith(left_out)}
         environment |= {
             "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}",
-            "PACED_UNTIL": str(self.hurry),
+            "PACED_UNTIL": str(self.place / "hurry"),
             "MARK": str(self.place),
         }
-        terminal = Terminal([*ELASWAVE, *words], cwd=self.place, env=environment, size=size)
+        terminal = Terminal([*ELASWAVE, *words], cwd=self.place, env=environment, size=(40, 100))
         self._terminals.append(terminal)
         return terminal
 
@@ -131,26 +130,6 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
     terminal.wait_text("repeat it to stop at once", TIMEOUT_S)
     terminal.type(CTRL_C)
     check_interrupted(session, terminal)
-
-
-@pytest.mark.slow  # `multiprocess/test_package.py` runs the demo, too
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(("columns", "turned"), [(120, False), (70, True)])
-def test_the_demo_shows_a_recovery_and_equal_bits(session: Session, columns: int, turned: bool):
-    terminal = session.run("demo", size=(40, columns))
-    terminal.wait_text("fault: kill rank 2", TIMEOUT_S)
-    terminal.wait_text("recovered in", TIMEOUT_S)
-    session.hurry.touch()
-    assert terminal.wait_end(TIMEOUT_S) == 0, terminal.text
-    assert "rank 2 died: SIGKILL" in terminal.text
-    end = terminal.text[terminal.text.index("\n3. ") :]
-    assert f"all {STEPS} steps are bitwise identical" in end
-    assert f"{STEPS * MICRO_BATCHES} trained, 0 lost, 0 twice" in end
-    assert "A new process has taken over rank 2 in step" in end
-    assert "Both runs are bitwise identical" in end
-    assert ("\ntotal" in end) == turned
-    assert max(map(len, end.partition("\nsteps         ")[0].splitlines()[3:])) <= columns
-    assert terminal.raw.rfind(SHOWS_CURSOR) >= terminal.raw.rfind(HIDES_CURSOR)
 
 
 def test_the_demo_needs_a_rank_to_kill(session: Session):

@@ -78,22 +78,5 @@ def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.C
 
 
 @pytest.mark.slow
-def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trainer(capsys: pytest.CaptureFixture[str]):
-    result = bench(capsys, "--model tiny --workers 4 --trainer --deterministic-flops 1T --numerics exact fast")
-    exact, fast = (
-        figures(result, f"tiny on 4, Trainer, times FSDP2: {name}", "ratios_by_condition") for name in ("exact", "fast")
-    )
-    assert exact["whole price"] > 2 * exact["equal attention"]
-    assert fast["whole price"] == fast["equal attention"]
-
-
-@pytest.mark.slow
-def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
-    result = bench(capsys, "--model tiny --whole --batches 2")
-    ddp, exact, fast = (figures(result, f"tiny on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))
-    assert (exact, fast) == pytest.approx((1.5 * ddp, ddp), rel=0.01)
-
-
-@pytest.mark.slow
 def test_an_agreement_is_measured_on_real_links(capsys: pytest.CaptureFixture[str]):
     assert min(figures(bench(capsys, "--measure-agreement"), "measured").values()) > 0

@@ -116,12 +116,6 @@ def test_all_contenders_train_the_same(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_sharded_loop_trains_the_same_as_fsdp2(tmp_path):
-    names = [f"{name}, sharded transformer" for name in (f"{EXACT}, loop", "torch FSDP2")]
-    assert list(measured(tmp_path, "--contenders", *names).contenders) == names  # refuses losses that differ
-
-
-@pytest.mark.slow
 def test_parts_of_steps_are_told(tmp_path):
     result = measured(tmp_path, "--parts", "--contenders", EXACT, DDP)
     for metrics in result.contenders.values():

@@ -55,6 +55,7 @@ def run(job, condition, failure=RAISE, options=(), refused=False, **variables):
     return job.ended(agent, timeout_s=200), job.output(agent)
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("step", "failure", "options", "error"),
     [

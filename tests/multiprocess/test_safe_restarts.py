@@ -192,7 +192,7 @@ while engine.global_steps < 16:
 
 
 @pytest.mark.slow
-@pytest.mark.draw(1, each="framework")
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(("variables", "status"), [(RESUMES, 0), ({}, 1)], ids=["resumes", "ignores"])
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_framework_that_is_not_elastic_restarts_safely(framework, variables, status, job: ToyJob):

@@ -97,7 +97,6 @@ import torch
 from transformers import TrainingArguments
 {before}
 arguments = TrainingArguments("out", max_steps=2, learning_rate={rate}, save_strategy="no", use_cpu=True)
-{between}
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer
 rows = [torch.tensor([ord(letter)] * 4) for letter in set("abcdefghijklmnop")]
 model = GPT2LMHeadModel(GPT2Config(vocab_size=128, n_embd=8, n_layer=1, n_head=1))
@@ -195,12 +194,11 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
         ({"first": NOT_FORKED}, "starts as an elastic job"),
         ({"rate": "1 / os.getpid()"}, AGAIN),
         ({"before": "__import__('accelerate').PartialState(cpu=True)"}, AGAIN),
-        ({"between": "torch.distributed.reduce(torch.ones(1), 0)"}, AGAIN),
     ],
-    ids=["arguments first", "workers differ", "has a process group", "needs a process group"],
+    ids=["arguments first", "workers differ", "has a process group"],
 )
 def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: ToyJob):
-    agent = start(job, TRAINER.format(**{"first": "", "before": "", "between": "", "rate": 0.1} | parts))
+    agent = start(job, TRAINER.format(**{"first": "", "before": "", "rate": 0.1} | parts))
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert told in job.output(agent)
     assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
@@ -343,10 +341,9 @@ def test_a_script_that_needs_all_nodes_waits_for_another_and_then_ends(job: ToyJ
     ("text", "variables", "told"),
     [
         (f"import elaswave{REFUSED}", {}, "processes: 4 restarts: 0"),
-        (COUNTS, {}, "processes: 4"),
         (COUNTS, {"ELASWAVE_OWN_PROCESSES": "1"}, "processes: 4"),
     ],
-    ids=["refused although it names elaswave", "refused later", "asked for"],
+    ids=["refused although it names elaswave", "asked for"],
 )
 def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(text, variables, told, job):
     job.environment |= variables

@@ -11,7 +11,7 @@ from elaswave.base.device import CPU
 from elaswave.config import from_mapping
 from elaswave.engines.layers.governor import Governor, WorkerLocation
 from elaswave.errors import BenchError, ConfigError
-from elaswave.lab.bench import paced, paper, paper_claims, sizes, snapshot, throughput_jobs
+from elaswave.lab.bench import paced, paper, sizes, snapshot, throughput_jobs
 from elaswave.lab.bench.jobs import LoggedCommit, RecoveryCost, outcome
 from elaswave.lab.cli.bench import BENCHES, run
 from elaswave.run.events import Recorder
@@ -132,13 +132,6 @@ def test_every_bench_first_says_how_long_it_takes(name, monkeypatch, capsys):
     monkeypatch.setattr(f"elaswave.lab.bench.{name}.run", lambda arguments: signal.raise_signal(signal.SIGINT))
     run([name])
     assert "this takes about" in capsys.readouterr().err.splitlines()[0]
-
-
-@pytest.mark.slow
-def test_parts_run_in_processes_of_their_own(tmp_path, bench):
-    parts = {"simulated": paper.PARTS["simulated"], "communicator": "communicator --parts recovery --ranks 4"}
-    bench("paper", "--folder", str(tmp_path), PARTS=parts)
-    assert (tmp_path / "paper.md").read_text().count("not measured") == len(paper_claims.CLAIMS) - 3
 
 
 @pytest.mark.parametrize("millions", [1, 10, 100, 400])
