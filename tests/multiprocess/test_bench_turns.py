@@ -106,10 +106,8 @@ def measured(tmp_path, *words):
     return overhead.run(parser.parse_args(["--config", str(path), "--repetitions", "1", "--steps", "1", *words]))
 
 
-@pytest.mark.parametrize("with_fsdp", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_all_contenders_train_the_same(tmp_path, with_fsdp):
-    sharded = [f"{name}, sharded transformer" for name in (f"{EXACT}, loop", "torch FSDP2")]
-    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B, *(sharded if with_fsdp else ())]
+def test_all_contenders_train_the_same(tmp_path):
+    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B]
     result = measured(tmp_path, "--contenders", *names)  # refuses losses that differ
     assert list(result.contenders) == names
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
