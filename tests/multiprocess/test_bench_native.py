@@ -78,5 +78,37 @@ def test_a_layout_that_cannot_be_played_is_refused(words, said, capsys: pytest.C
 
 
 @pytest.mark.slow
+def test_only_a_bitwise_job_pays_for_deterministic_attention_also_under_the_trainer(capsys: pytest.CaptureFixture[str]):
+    result = bench(capsys, "--model tiny --workers 4 --trainer --deterministic-flops 1T --numerics exact fast")
+    exact, fast = (
+        figures(result, f"tiny on 4, Trainer, times FSDP2: {name}", "ratios_by_condition") for name in ("exact", "fast")
+    )
+    assert exact["whole price"] > 2 * exact["equal attention"]
+    assert fast["whole price"] == fast["equal attention"]
+
+
+@pytest.mark.slow
+def test_the_snapshot_of_a_large_model_travels_behind_its_batches(capsys: pytest.CaptureFixture[str]):
+    job = "--model 7B --batches 3 --batch-size 1 --sequence-length 4096 --recompute none --numerics exact"
+    result = bench(capsys, job)
+    equal_attention, pcie_4, slow_host = result["targets"]
+    assert equal_attention["met"]
+    assert pcie_4["met"]
+    assert slow_host["value"] < 1.08, "the manual gives 1.07: the device waits for the vote, which misses the goal"
+
+
+@pytest.mark.slow
+def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
+    result = bench(capsys, "--model 1B --whole --batches 2")
+    ddp, exact, fast = (figures(result, f"1B on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))
+    assert (exact, fast) == pytest.approx((1.5 * ddp, ddp), rel=0.01)
+
+
+@pytest.mark.slow
+def test_plain_fsdp2_plays_about_as_fast_as_it_is_published(capsys: pytest.CaptureFixture[str]):
+    assert [*bench(capsys, "--published")["ratios"].values()] == pytest.approx([1, 1], abs=0.12)
+
+
+@pytest.mark.slow
 def test_an_agreement_is_measured_on_real_links(capsys: pytest.CaptureFixture[str]):
     assert min(figures(bench(capsys, "--measure-agreement"), "measured").values()) > 0

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from datasets import Dataset
-from support.replaced import await_newcomer, await_spare, die
+from support.replaced import await_newcomer, die
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, TrainerCallback, set_seed
 
@@ -116,8 +116,6 @@ def log_of(trainer):
 class AwaitsNewcomers(TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         await_newcomer(trainer.job, state.global_step)
-        if state.global_step == int(os.environ.get("SPARE_AT", "0")):
-            await_spare(trainer.job)
 
 
 class ScalesLoss(TrainerCallback):
@@ -135,18 +133,12 @@ class ScalesLoss(TrainerCallback):
 
 if __name__ == "__main__":
     given = json.loads(sys.argv[1])
-    evaluates_first = given.pop("evaluates_first", False)
-    scales_loss = given.pop("scales_loss", False)
     trainer = make_trainer(**given)
-    if scales_loss:
-        ScalesLoss(trainer)
     trainer.add_callback(AwaitsNewcomers())
     backward = trainer.accelerator.backward
     trainer.accelerator.backward = lambda loss, **more: (die("loss", trainer.state.global_step + 1), backward(loss))
     if "vllm" in sys.modules:
         sys.modules["vllm"].after_tensor = lambda: die("send", trainer.state.global_step + 1)
-    if evaluates_first:
-        trainer.evaluate()
     trainer.train()
     log = hashlib.sha256(json.dumps(log_of(trainer), sort_keys=True).encode()).hexdigest()[:16]
     sys.stdout.write(f"bits {bits_of(trainer.model)} after {trainer.state.global_step} steps, log {log}\n")
