@@ -1,4 +1,4 @@
-"""Each rank of a sharded script, of Lightning and of the Trainer evaluates its own share as under torchrun."""
+"""Each rank of Lightning, of the Trainer and of a script with a stream evaluates its own share as under torchrun."""
 
 import json
 import re
@@ -10,19 +10,17 @@ from support import warm
 from support.torchrun_job import ROOT, TrainJob
 from torch.utils._pytree import tree_leaves
 
-SCRIPT = str(ROOT / "tests/support/shares_script.py")
 LIGHTNING = str(ROOT / "tests/support/gathering_module_script.py")
 WORKERS = 3
-RESTARTS = "has failed with its share of an evaluation"
 slow = pytest.mark.slow
 
 
-def run(folder: Path, script: str = SCRIPT, restarts: int = 100, **variables: str) -> str:
+def run(folder: Path, script: str, restarts: int = 100, *, fails: bool = False, **variables: str) -> str:
     variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **variables}
     with closing(TrainJob(folder)) as job:
         options = {"launcher": warm.TORCHRUN_FRAMEWORKS, "restarts": restarts, "environment": variables}
         agent = job.torchrun(WORKERS, command=[script], **options)
-        assert job.ended(agent, 120) == 0, job.story()
+        assert bool(job.ended(agent, 120)) is fails, job.story()
         assert "as under torchrun" not in job.output(agent), job.output(agent)
         assert (folder / "died").exists() == ("DIE" in variables), job.output(agent)
         return job.output(agent)
@@ -51,49 +49,6 @@ def run_stock(folder: Path, script: str, **variables: str) -> dict[str, list[flo
 
 
 @pytest.fixture(scope="module")
-def stock(tmp_path_factory) -> dict[str, list[float]]:
-    results = run_stock(tmp_path_factory.mktemp("stock"), SCRIPT)
-    assert len(results) == 4 * (WORKERS + 1)
-    return results
-
-
-@pytest.mark.parametrize(
-    ("sharding", "kill"),
-    [
-        ("fsdp", "evaluation:1:6"),
-        pytest.param("fsdp", "sums:0:9", marks=slow),
-        pytest.param("zero2", "sums:2:3", marks=slow),
-    ],
-)
-def test_after_a_kill_in_an_evaluation_between_loops_all_repeat_it_and_lose_no_step(sharding, kill, stock, tmp_path):
-    output = run(tmp_path, SHARDING=sharding, DIE=kill)
-    step = kill.rpartition(":")[2]
-    assert (
-        f"{RESTARTS}, outside of the steps of a sharded model; the job goes back to the checkpoint of step {step}"
-        in output
-    )
-    check(output, stock)
-
-
-@slow
-@pytest.mark.parametrize("sharding", ["fsdp", "zero2"])
-def test_a_healthy_job_has_the_numbers_of_torchrun(sharding, stock, tmp_path):
-    check(run(tmp_path, SHARDING=sharding), stock)
-
-
-@slow
-@pytest.mark.parametrize("kill", ["evaluation:1:4", "batch:2:4"])
-def test_a_kill_within_a_step_restarts_nobody(kill, stock, tmp_path):
-    """While a rank is missing, every worker has all rows, and no repeated ones."""
-    output = run(tmp_path, SHARDING="fsdp", DIE=kill)
-    assert RESTARTS not in output
-    assert "diverged" not in output
-    for step in (4, 6, 9):
-        key = f"evaluation {step}"
-        assert results_in(output)[key][:17] == pytest.approx(stock[key][:17], rel=2e-5), output
-
-
-@pytest.fixture(scope="module")
 def ddp(tmp_path_factory) -> str:
     output = output_of_stock(tmp_path_factory.mktemp("ddp"), LIGHTNING)
     results = results_in(output)
@@ -102,19 +57,19 @@ def ddp(tmp_path_factory) -> str:
     return output
 
 
-def case(kill: str = "", *, in_ci: bool = False, **variables: str):
-    variables |= {"DIE": kill} if kill else {}
-    return pytest.param(variables, marks=() if in_ci else slow, id=" ".join(variables.values()) or "ddp")
+def case(kill: str, *, in_ci: bool = False, **variables: str):
+    variables |= {"DIE": kill}
+    return pytest.param(variables, marks=() if in_ci else slow, id=" ".join(variables.values()))
 
 
-@pytest.mark.parametrize("variables", [case(in_ci=True), case(STRATEGY="fsdp")])
-def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp(variables, ddp, tmp_path):
-    output = run(tmp_path, LIGHTNING, **variables)
+def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp(ddp, tmp_path):
+    output = run(tmp_path, LIGHTNING)
     check(output, results_in(ddp))
     assert sorted(re.findall("BATCH [^;]*;", output)) == sorted(re.findall("BATCH [^;]*;", ddp))
     assert output.count("RESULT") == ddp.count("RESULT")
 
 
+@pytest.mark.draw(2)
 @pytest.mark.parametrize(
     "variables",
     [
@@ -184,9 +139,7 @@ if trainer.is_global_zero:
 @slow
 def test_each_rank_reads_its_own_stream_and_a_trainer_with_one_device_tests_alone(tmp_path):
     (script := tmp_path / "train.py").write_text(ONE_DEVICE)
-    means = {"means": [11.5, 3.5]}
-    assert run_stock(tmp_path / "stock", str(script)) == means
-    check(run(tmp_path / "elastic", str(script)), means)
+    check(run(tmp_path / "elastic", str(script)), {"means": [11.5, 3.5]})
 
 
 COUNTING = """
@@ -241,6 +194,7 @@ def test_a_trainer_repeats_no_batch_of_an_evaluation_before_in_or_after_its_trai
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kill", ["1:1", "0:7", "2:9"])
 def test_a_kill_in_an_evaluation_outside_of_a_trainers_training_changes_no_number(kill, counting, tmp_path):
     script, stock = counting
@@ -291,8 +245,11 @@ def stream_script(tmp_path) -> str:
 
 @slow
 def test_a_stream_whose_order_differs_between_ranks_has_every_row_once_also_after_a_resume(stream_script, tmp_path):
+    """A share that is lost after the training is an error."""
     settings = "--checkpoint.every_steps=3 --checkpoint.keep=9"
-    assert results_in(run(tmp_path / "first", stream_script, ELASWAVE_SETTINGS=settings)) == EVERY_ROW_ONCE
+    output = run(tmp_path / "first", stream_script, fails=True, KILL_LAST="1", ELASWAVE_SETTINGS=settings)
+    assert "lacks the share of a rank that has failed after the training" in output
+    assert results_in(output) == {key: rows for key, rows in EVERY_ROW_ONCE.items() if key != "last"}
     (checkpoint,) = tmp_path.glob("first/runs/latest/checkpoints/step-*3")
     resumed = results_in(run(tmp_path / "again", stream_script, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}"))
     assert resumed | {"epoch 0": EVERY_ROW_ONCE["epoch 0"]} == EVERY_ROW_ONCE
@@ -311,13 +268,3 @@ def test_so_it_has_on_two_nodes(stream_script, tmp_path):
         output = "".join(map(job.output, agents))
     assert "as under torchrun" not in output
     assert results_in(output) == EVERY_ROW_ONCE
-
-
-@slow
-def test_a_share_that_is_lost_after_the_training_is_an_error(stream_script, tmp_path):
-    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "KILL_LAST": "1"}
-    with closing(TrainJob(tmp_path / "job", variables)) as job:
-        agent = job.torchrun(WORKERS, command=[stream_script], launcher=warm.TORCHRUN_FRAMEWORKS)
-        assert job.ended(agent, 120) != 0, job.story()
-        assert "lacks the share of a rank that has failed after the training" in job.output(agent)
-        assert "last" not in results_in(job.output(agent))

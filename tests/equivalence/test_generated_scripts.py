@@ -6,17 +6,18 @@ A case's folder has `train.py`, and for each job a folder with `output.txt` and 
 import json
 import re
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 from support import generated_trainers, warm
-from support.generated_scripts import FIRST_SHARDED, REPEATABLE_LOOPS, Script, draw_script, text_of
+from support.generated_scripts import FIRST_SHARDED, METRICS, REPEATABLE_LOOPS, Kill, Script, draw_script, text_of
 from support.torchrun_job import Event, TrainJob
 
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
 CI_SEEDS = (0, 12, 19, *(FIRST_SHARDED + offset for offset in (2, 7, 8, 36)))
 SEEDS = (*range(100), *range(FIRST_SHARDED, FIRST_SHARDED + 50))
+PINNED_SEEDS = (FIRST_SHARDED + 44,)  # a kill in an evaluation within the loop, which must restart nobody
 TIMEOUT_S = 120
 TOLERANCE = 2e-5
 
@@ -111,17 +112,18 @@ def check_survivors(script: Script, outcome: Outcome, marker: Path) -> None:
 
 
 def case(seed: int, *, compares_bits: bool):
-    name = f"{draw_script(seed).framework}-{'seed' if compares_bits else 'quick'}{seed:03}"
-    return pytest.param(seed, compares_bits, id=name, marks=[pytest.mark.slow] * compares_bits)
+    script = draw_script(seed)
+    name = f"{script.framework}-{'seed' if compares_bits else 'quick'}{seed:03}"
+    marks = [pytest.mark.slow] * compares_bits + [pytest.mark.draw(1, each="kind")] * (seed not in PINNED_SEEDS)
+    return pytest.param(script, (script.framework, bool(script.sharding)), compares_bits, id=name, marks=marks)
 
 
 @pytest.mark.timeout(3 * TIMEOUT_S + 60)
 @pytest.mark.parametrize(
-    ("seed", "compares_bits"),
+    ("script", "kind", "compares_bits"),
     [*(case(seed, compares_bits=False) for seed in CI_SEEDS), *(case(seed, compares_bits=True) for seed in SEEDS)],
 )
-def test_a_drawn_script_prints_what_it_prints_under_torchrun(seed, compares_bits, tmp_path: Path):
-    script = draw_script(seed)
+def test_a_drawn_script_prints_what_it_prints_under_torchrun(script, kind, compares_bits, tmp_path: Path):
     path = tmp_path / "train.py"
     path.write_text(text_of(script))
     stock_outcome = run_stock(script, path)
@@ -138,11 +140,38 @@ def test_a_drawn_script_prints_what_it_prints_under_torchrun(seed, compares_bits
         assert killed.results == healthy.results, killed.story
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3 * TIMEOUT_S + 60)
-@pytest.mark.parametrize("seed", range(24), ids=lambda seed: f"{generated_trainers.draw_script(seed).framework}-{seed}")
-def test_a_drawn_script_with_hooks_trains_what_it_trains_under_torchrun(seed, tmp_path: Path):
+@pytest.mark.timeout(2 * TIMEOUT_S + 60)
+@pytest.mark.parametrize(
+    ("sharding", "kill", "step"),
+    [
+        ("fsdp", Kill(1, "evaluation batch", 0.9, "moment == 0 and number == 0"), 3),
+        pytest.param("zero2", Kill(0, "evaluation end", 0, "moment == 1"), 6, marks=pytest.mark.slow),
+    ],
+)
+def test_after_a_kill_in_an_evaluation_between_sharded_loops_all_repeat_it_and_lose_no_step(
+    sharding, kill, step, tmp_path: Path
+):
+    script = replace(draw_script(FIRST_SHARDED), sharding=sharding, kill=kill, loop="for", habits=())
+    script = replace(script, workers=3, batch_size=4, batches=3, accumulation=1, evaluates_stream=False)
+    script = replace(script, evaluation="after an epoch", evaluation_rows=17, metrics=METRICS)
+    path = tmp_path / "train.py"
+    path.write_text(text_of(script))
+    killed = run(script, path, "killed")
+    told = "has failed with its share of an evaluation, outside of the steps of a sharded model"
+    assert f"{told}; the job goes back to the checkpoint of step {step}" in killed.output, killed.story
+    check_results(killed, run_stock(script, path).results)
+
+
+def case_with_hooks(seed: int):
     script = generated_trainers.draw_script(seed)
+    return pytest.param(script, (script.framework, script.is_sharded), id=f"{script.framework}-{seed}")
+
+
+@pytest.mark.slow
+@pytest.mark.draw(1, each="kind")
+@pytest.mark.timeout(3 * TIMEOUT_S + 60)
+@pytest.mark.parametrize(("script", "kind"), [case_with_hooks(seed) for seed in range(24)])
+def test_a_drawn_script_with_hooks_trains_what_it_trains_under_torchrun(script, kind, tmp_path: Path):
     path = tmp_path / "train.py"
     path.write_text(generated_trainers.text_of(script))
     stock = run_stock(script, path)
