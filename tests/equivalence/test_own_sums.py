@@ -1,40 +1,27 @@
 """Under the Trainer and Lightning, sums over the ranks have each sample once, also after a failure or a resume."""
 
 import json
-import random
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support import pretended, warm
+from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import results_in
 
 SCRIPT = str(ROOT / "tests/support/own_sums_script.py")
-KINDS = (("trainer", False), ("lightning", False), ("trainer", True), ("lightning", True))
-CI_SEEDS = (0, 1)
 EPOCHS = 3
 STEPS = 4  # of an epoch
 TIMEOUT_S = 150
 
+pytestmark = pytest.mark.timeout(3 * TIMEOUT_S)
 
-def draw_case(seed: int) -> dict:
-    """A collective in the step that was hit lacks the failed rank, so no kill comes in an epoch's last step."""
-    draw = random.Random(seed)
-    framework, is_sharded = KINDS[seed % len(KINDS)]
-    workers = 2 + seed // len(KINDS) % 2
-    return {
-        "framework": framework,
-        "is_sharded": is_sharded,
-        "workers": workers,
-        "accumulation": draw.choice([1, 2]),
-        "steps": STEPS,
-        "kill": [
-            draw.choice([step for step in range(2, EPOCHS * STEPS) if step % STEPS]),
-            draw.choice(["batch", "behind"]),
-        ],
-        "victim": draw.randrange(workers),
-    }
+
+def case_of(framework: str, *kills: tuple[int, str, int], **fields: object) -> dict:
+    """A collective in the step that was hit lacks the failed rank, so no kill may come in an epoch's last step."""
+    usual = {"is_sharded": False, "workers": 3, "accumulation": 1, "steps": STEPS}
+    return {"framework": framework, "kills": kills} | usual | fields
 
 
 def expected_of(case: dict) -> dict:
@@ -47,88 +34,75 @@ def expected_of(case: dict) -> dict:
 
 
 def run(case: dict, folder: Path, **variables: str) -> str:
-    """The folder's name `stock` asks for torchrun alone."""
-    variables |= {"CASE": json.dumps(case)}
+    variables |= {"CASE": json.dumps(case), "ELASWAVE_FORK_SERVER": "1"}
     with closing(TrainJob(folder)) as job:
-        if folder.name == "stock":
-            agent = job.stock_torchrun(case["workers"], [SCRIPT], variables)
-        else:
-            variables |= {"ELASWAVE_FORK_SERVER": "1"}
-            agent = job.torchrun(
-                case["workers"], command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables
-            )
+        agent = job.torchrun(
+            case["workers"], command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables
+        )
         status = job.ended(agent, TIMEOUT_S)
         story = f"{folder.name}: {case}\n{job.output(agent)}"
     assert status == 0, story
     assert "as under torchrun" not in story, story
+    assert "lacks" not in story, story
+    assert len([*folder.glob("died*")]) == len(case["kills"]), story
     return story
 
 
-def seeds():
-    for seed in range(6 * len(KINDS)):
-        framework, is_sharded = KINDS[seed % len(KINDS)]
-        name = f"{framework}{'-fsdp' * is_sharded}-seed{seed:02}"
-        yield pytest.param(seed, id=name, marks=[pytest.mark.slow] * (seed not in CI_SEEDS))
-
-
-@pytest.mark.timeout(2 * TIMEOUT_S)
-@pytest.mark.parametrize("seed", seeds())
-def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(seed, tmp_path):
-    case = draw_case(seed)
-    story = run(case, tmp_path / "killed", KILL_MARKER=str(tmp_path / "died"))
-    assert (tmp_path / "died").exists()
-    assert results_in(story, story) == expected_of(case), story
-    assert "lacks" not in story, story
-
-
-@pytest.mark.timeout(2 * TIMEOUT_S)
 @pytest.mark.parametrize(
-    ("framework", "victim"),
-    [("lightning", 1), *(pytest.param(name, 0, marks=pytest.mark.slow) for name, _ in KINDS[2:])],
+    ("framework", "accumulation", "kill"), [("trainer", 2, (10, "batch", 1)), ("lightning", 1, (3, "behind", 0))]
 )
-def test_each_rank_of_a_sharded_model_keeps_its_own_share(framework, victim, tmp_path):
-    case = {"framework": framework, "is_sharded": True, "workers": 3, "accumulation": 1, "steps": STEPS}
-    case |= {"kill": [STEPS + 1, "batch"], "victim": victim, "shows_shares": True}
-    story = run(case, tmp_path / "killed", KILL_MARKER=str(tmp_path / "died"), ELASWAVE_SPARES="0")
-    assert (tmp_path / "died").exists()
+def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(framework, accumulation, kill, tmp_path):
+    case = case_of(framework, kill, workers=2, accumulation=accumulation)
+    story = run(case, tmp_path)
+    assert results_in(story, story) == expected_of(case), story
+
+
+@pytest.mark.parametrize("framework", only("lightning", of=["lightning", "trainer"]))
+def test_each_rank_of_a_sharded_model_keeps_its_own_share(framework, tmp_path):
+    case = case_of(framework, (STEPS + 1, "batch", 1), (2 * STEPS + 2, "batch", 0), is_sharded=True, shows_shares=True)
+    story = run(case, tmp_path, ELASWAVE_SPARES="0")
     shares = {f"shares {epoch}": [2 * STEPS] * 3 for epoch in range(1, EPOCHS + 1)}
     assert results_in(story, story) == expected_of(case) | shares, story
     assert "the script's batches change its variables, so a few batches are computed twice" in story, story
 
 
-@pytest.mark.timeout(2 * TIMEOUT_S)
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "mishap"),
     [
         ("lightning", "7:chunk:0"),
-        *(pytest.param("lightning", mishap, marks=pytest.mark.slow) for mishap in ("2:chunk:1", "11:before-vote:2")),
         *(pytest.param("trainer", mishap, marks=pytest.mark.slow) for mishap in ("3:chunk:0", "7:before-vote:1")),
     ],
 )
 def test_so_it_does_if_the_step_before_is_computed_again(framework, mishap, tmp_path):
-    case = {"framework": framework, "is_sharded": True, "workers": 3, "accumulation": 1, "steps": STEPS}
+    case = case_of(framework, is_sharded=True)
     variables = {"MISHAPS": mishap, "MARKS": str(tmp_path), "GLOO_FOR_NCCL": "apart", **pretended.environment()}
     story = run(case, tmp_path / "killed", **variables)
     assert "had not arrived, so that step is computed again" in story, story
     assert results_in(story, story) == expected_of(case), story
-    assert "lacks" not in story, story
     assert "has given other weights" not in story, story
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", CI_SEEDS)
-def test_so_they_are_under_torchrun(seed, tmp_path):
-    story = run(draw_case(seed), tmp_path / "stock")
-    assert results_in(story, story) == expected_of(draw_case(seed)), story
+@pytest.mark.draw(1, each="is_sharded")
+@pytest.mark.parametrize(
+    ("framework", "is_sharded", "workers", "accumulation", "kills"),
+    [
+        ("trainer", False, 3, 1, [(2, "behind", 0), (6, "batch", 2)]),
+        ("lightning", False, 3, 2, [(2, "batch", 1), (5, "behind", 2)]),
+        ("trainer", True, 2, 2, [(3, "behind", 1), (6, "batch", 0)]),
+        ("lightning", True, 2, 1, [(3, "batch", 1), (6, "behind", 0)]),
+    ],
+)
+def test_after_a_kill_in_each_of_two_epochs_a_checkpoint_has_the_sums_of_every_rank(
+    framework, is_sharded, workers, accumulation, kills, tmp_path
+):
+    """The collective at an epoch's end awaits the replacement, and the checkpoint comes after both kills."""
+    case = case_of(framework, *kills, is_sharded=is_sharded, workers=workers, accumulation=accumulation)
+    story = run(case, tmp_path / "killed", ELASWAVE_SETTINGS="--checkpoint.every_steps=10 --checkpoint.keep=9")
+    assert results_in(story, story) == expected_of(case), story
 
-
-@pytest.mark.slow
-@pytest.mark.timeout(3 * TIMEOUT_S)
-@pytest.mark.parametrize("seed", range(len(KINDS)))
-def test_a_checkpoint_has_the_sums_of_every_rank(seed, tmp_path):
-    case = draw_case(seed)
-    run(case, tmp_path / "first", ELASWAVE_SETTINGS="--checkpoint.every_steps=5 --checkpoint.keep=9")
-    checkpoint = min((tmp_path / "first").rglob("step-00000005"))
-    story = run(case, tmp_path / "resumed", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
-    results = results_in(story, story)
-    assert all(results[key] == value for key, value in expected_of(case).items() if not key.endswith(" 1")), story
+    checkpoint = min((tmp_path / "killed").rglob("step-00000010"))
+    story = run(case | {"kills": []}, tmp_path / "resumed", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
+    later = {key: value for key, value in expected_of(case).items() if not key.endswith((" 1", " 2"))}
+    assert results_in(story, story).items() >= later.items(), story

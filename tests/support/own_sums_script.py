@@ -1,6 +1,6 @@
 """An unedited script of the Trainer or Lightning in which each rank counts its own samples, and all sum them later.
 
-The variable CASE says in what framework, and where one rank kills itself, if KILL_MARKER names a file.
+The variable CASE says in what framework, and has `kills`: the step, place and rank at which a worker kills itself once.
 """
 
 import json
@@ -24,9 +24,9 @@ EPOCHS = 3
 
 
 def die_once(step, place):
-    marker = os.environ.get("KILL_MARKER")
-    if marker and [step, place] == CASE.kill and dist.get_rank() == CASE.victim and not os.path.exists(marker):
-        Path(marker).touch()
+    marker = Path(f"died in step {step}")
+    if [step, place, dist.get_rank()] in CASE.kills and not marker.exists():
+        marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -125,7 +125,6 @@ def with_trainer():
     trainer.counts = Counts()
     trainer.train()
     trainer.counts.end_training()
-    return trainer
 
 
 def with_lightning():
@@ -189,8 +188,7 @@ def with_lightning():
     )
     trainer.fit(Module(), DataLoader(samples(), ROWS * CASE.accumulation))
     trainer.lightning_module.counts.end_training()
-    return trainer
 
 
 if __name__ == "__main__":
-    kept = globals()[f"with_{CASE.framework}"]()  # stock torch may hang when it frees the wrapper of a model
+    globals()[f"with_{CASE.framework}"]()
