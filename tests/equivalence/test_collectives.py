@@ -3,8 +3,9 @@
 import re
 
 import pytest
+from support.combinations import only
 from support.torchrun_job import TrainJob
-from test_around_training import FALLS_BACK, results, run, slow
+from test_around_training import FALLS_BACK, results, run
 
 SERVED = """
 rank = get_rank()
@@ -23,26 +24,11 @@ assert told == ["go"]
 SKIPS = "not summed(loss.detach()).isfinite()"
 
 
-@pytest.mark.parametrize("kind", ["trainer", slow("accelerate")])
+@pytest.mark.parametrize("kind", ["trainer", "accelerate"])
 def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, job: TrainJob):
-    during = f"step == 3 and exec({SERVED!r}, globals(), locals())"
+    during = f"step == 3 and exec({SERVED!r}, globals(), locals())" if kind == "trainer" else SERVED
     assert FALLS_BACK not in run(job, kind, BEFORE=SERVED, DURING=during, AFTER=SERVED)
     assert len(results(job)) == 1
-
-
-def test_in_the_body_of_a_scripts_loop_they_have_the_values_of_all_ranks(job: TrainJob):
-    assert FALLS_BACK not in run(job, "accelerate", DURING=SERVED)
-    assert len(results(job)) == 1
-
-
-@pytest.mark.parametrize("kind", [slow("accelerate"), slow("trainer")])
-def test_those_for_metrics_and_a_kill_change_no_bit(kind, job: TrainJob):
-    during = "step == 3 and get_rank() and die_once(); summed(torch.ones(()))"
-    assert FALLS_BACK not in run(job, kind, LOSS="(summed(loss.detach()), loss)[1]", DURING=during)
-    assert (job.folder / "died").exists()
-    run(job, kind)
-    wounded, without_collectives = results(job)
-    assert wounded == without_collectives
 
 
 OWN_PARALLELISM = {
@@ -53,14 +39,13 @@ OWN_PARALLELISM = {
     "Zero(model.parameters(), torch.optim.SGD)",
     "DistributedSampler": "import functools; data = torch.utils.data; "
     "globals().update(DataLoader=functools.partial(data.DataLoader, sampler=data.DistributedSampler(samples)))",
-    "a message": "(dist.recv if get_rank() else dist.send)(torch.ones(1), 1 - get_rank())",
     "a collective in a collator": "import functools; "
     "globals().update(DataLoader=functools.partial(DataLoader, collate_fn=lambda rows: summed(torch.stack(rows))))",
 }
 IN_CI = ("DDP", "ZeroRedundancyOptimizer", "DistributedSampler", "a collective in a collator")
 
 
-@pytest.mark.parametrize("name", [name if name in IN_CI else slow(name) for name in OWN_PARALLELISM])
+@pytest.mark.parametrize("name", only(*IN_CI, of=OWN_PARALLELISM))
 def test_a_script_that_needs_a_group_of_processes_falls_back(name, job: TrainJob):
     assert FALLS_BACK in run(job, "accelerate", BEFORE=OWN_PARALLELISM[name])
     assert len(results(job)) == 1

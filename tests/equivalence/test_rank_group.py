@@ -11,7 +11,8 @@ SCRIPT = str(ROOT / "tests/support/process_group_script.py")
 ELASTIC = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
 
 
-def run(folder, **variables):
+def run(folder, *kills):
+    variables = {"KILLS": ",".join(kills)}
     with closing(TrainJob(folder)) as job:
         if folder.name == "stock":
             agent = job.stock_torchrun(3, [SCRIPT], variables)
@@ -22,7 +23,7 @@ def run(folder, **variables):
         status = job.ended(agent, 150)
         output = job.output(agent)
     assert status == 0, output
-    assert ("died: SIGKILL" in output) == ("KILL" in variables), output
+    assert output.count("died: SIGKILL") == len(kills), output
     return results_in(output, output)
 
 
@@ -37,6 +38,5 @@ def test_subgroups_a_norm_a_trigger_and_a_collators_rank_give_what_torchrun_give
     assert is_close(healthy["weights"], stock["weights"])
 
 
-@pytest.mark.parametrize("kill", ["2 7 batch", "0 5 first", "2 6 first"])
-def test_a_kill_changes_no_bit_and_loses_no_trigger(kill, healthy, tmp_path):
-    assert run(tmp_path, KILL=kill) == healthy
+def test_kills_change_no_bit_and_lose_no_trigger(healthy, tmp_path):
+    assert run(tmp_path, "0 5 first", "2 6 first", "2 7 batch") == healthy

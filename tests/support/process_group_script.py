@@ -1,6 +1,6 @@
 """An unedited script of Accelerate with 3 ranks that uses subgroups, SyncBatchNorm, a trigger, and a collator's rank.
 
-KILL names a rank, a step and a place, at which that rank kills itself once.
+KILLS="rank step place,..." kills each of these ranks once.
 """
 
 import json
@@ -19,8 +19,9 @@ own_group, _ = dist.new_subgroups_by_enumeration([[0], [1, 2]])
 
 
 def die_once(step, place):
-    if os.environ.get("KILL") == f"{dist.get_rank()} {step} {place}" and not Path("died").exists():
-        Path("died").touch()
+    order = f"{dist.get_rank()} {step} {place}"
+    if order in os.environ["KILLS"].split(",") and not Path(f"died {order}").exists():
+        Path(f"died {order}").touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
