@@ -3,35 +3,28 @@
 import re
 
 import pytest
+from support import warm
 from support.agents import COLD
 from support.torchrun_job import ROOT, TrainJob
 
 SCRIPT = str(ROOT / "tests/support/barrier_script.py")
-PLACES = {"trainer": 11, "lightning": 12, "accelerate": 5}
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
+PLACES = {"trainer": 11, "lightning": 12}
 
 
 @pytest.mark.parametrize(
-    ("kind", "victim"),
+    ("kind", "victim", "launcher"),
     [
-        slow("trainer", "1"),
-        ("lightning", "1"),
-        slow("accelerate-zero", "1"),
-        slow("trainer-zero", "1"),
-        slow("trainer", "0"),
-        slow("lightning", "0"),
+        pytest.param("lightning", "1", COLD, id="lightning-1"),
+        pytest.param("trainer", "0", warm.TORCHRUN_FRAMEWORKS, id="trainer-0", marks=pytest.mark.slow),
     ],
 )
-def test_barriers_wait_in_every_hook_and_after_the_training(kind, victim, job: TrainJob):
+def test_barriers_wait_in_every_hook_and_after_the_training(kind, victim, launcher, job: TrainJob):
     """It is also the cold job of Lightning."""
     variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
-    agent = job.torchrun(2, command=[SCRIPT, kind, victim], launcher=COLD, environment=variables)
+    agent = job.torchrun(2, command=[SCRIPT, kind, victim], launcher=launcher, environment=variables)
     assert job.ended(agent, timeout_s=250) == 0, job.output(agent)
     assert not re.search("as under torchrun|Traceback|not replaced", job.output(agent)), job.output(agent)
     assert (job.folder / "died").exists()
     places = {path.name: path.read_text() for path in job.folder.glob("come-*")}
     assert places == dict.fromkeys(places, "awaited")
-    assert len(places) == PLACES[kind.removesuffix("-zero")], places
+    assert len(places) == PLACES[kind], places

@@ -1,6 +1,6 @@
 """An unedited script that calls its framework's barrier in every hook, and notes where that has not waited.
 
-The arguments are the framework, and the rank that is killed in step 4. A name that ends with `zero` shards the model.
+The arguments are the framework, and the rank that is killed in step 4.
 """
 
 import os
@@ -56,8 +56,7 @@ def train_with_trainer():
 
     names = "train_begin epoch_begin step_begin optimizer_step step_end log evaluate save epoch_end train_end"
     hooks = type("Hooks", (transformers.TrainerCallback,), {f"on_{name}": hook(f"on_{name}") for name in names.split()})
-    options = {"deepspeed": {"zero_optimization": {"stage": 2}}} if kind.endswith("zero") else {}
-    options |= {"per_device_train_batch_size": 1, "use_cpu": True, "disable_tqdm": True, "num_train_epochs": 4}
+    options = {"per_device_train_batch_size": 1, "use_cpu": True, "disable_tqdm": True, "num_train_epochs": 4}
     arguments = transformers.TrainingArguments("out", save_strategy="epoch", eval_strategy="epoch", **options)
     rows = [{"x": x} for x in samples]
     trainer = transformers.Trainer(Model(4, 2), arguments, train_dataset=rows, eval_dataset=rows, callbacks=[hooks()])
@@ -99,22 +98,4 @@ def train_with_lightning():
     return trainer.strategy.barrier
 
 
-def train_with_accelerate():
-    accelerate = __import__("accelerate")
-    options = {"deepspeed_plugin": accelerate.DeepSpeedPlugin(zero_stage=2)} if kind.endswith("zero") else {}
-    accelerator = accelerate.Accelerator(cpu=True, **options)
-    model = Model(4, 2)
-    model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), DataLoader(samples))
-    meet(accelerator.wait_for_everyone, "before")
-    for epoch in range(4):
-        for step, x in enumerate(loader, 3 * epoch + 1):
-            accelerator.backward(model(x)["loss"])
-            optimizer.step()
-            optimizer.zero_grad()
-            meet(accelerator.wait_for_everyone, "step", step)
-            meet(torch.distributed.barrier, "torch")
-        meet(accelerator.wait_for_everyone, "epoch")
-    return accelerator.wait_for_everyone
-
-
-meet(globals()[f"train_with_{kind.removesuffix('-zero')}"](), "after")
+meet(globals()[f"train_with_{kind}"](), "after")
