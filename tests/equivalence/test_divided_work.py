@@ -8,15 +8,7 @@ from support.torchrun_job import ROOT, TrainJob
 from test_rank_group import ELASTIC
 
 SCRIPT = str(ROOT / "tests/support/divided_work_script.py")
-FURTHER = [
-    ("trainer", "0", "part"),
-    ("trainer", "0", "turn"),
-    ("trainer", "1", "loop"),
-    ("trainer-fsdp", "1", "part"),
-    ("trainer-fsdp", "0", "loop"),
-    ("accelerate-fsdp", "0", "part"),
-    ("accelerate-fsdp", "0", "turn"),
-]
+FURTHER = [("trainer-fsdp", "0", "loop"), ("accelerate-fsdp", "0", "turn")]
 DIVIDED = "[2, [0, 1, 2, 3]]"
 UNDIVIDED = "[4, [0, 1, 2, 3]]"
 

@@ -53,27 +53,19 @@ def test_without_a_replacement_the_whole_groups_go_on(healthy: str, job: TrainJo
     assert "lacks rank 1, and no replacement is coming. The job goes on with its whole groups" in job.output(agent)
 
 
-@slow
-def test_without_a_replacement_the_only_group_saves_the_missing_shard_too(healthy: str, job: TrainJob, tmp_path):
-    agent = start(job, 2, restarts=0, TP=2, KILLS="4:optimizer:0")
-    assert job.ended(agent) != 0
-    assert "lacks rank 0, and no replacement is coming. The job ends after step 3" in job.output(agent), job.story()
-    with closing(TrainJob(tmp_path / "resumed")) as resumed:
-        assert bits(resumed, start(resumed, 2, resume_option(job, agent, 3), TP=2)) == healthy
-
-
 @pytest.fixture(scope="module")
 def scheduled(tmp_path_factory) -> str:
     with closing(TrainJob(tmp_path_factory.mktemp("scheduled"))) as job:
         return bits(job, start(job, 2, TP=2, SCHEDULED="kept"))
 
 
-@pytest.mark.parametrize(
-    "how", ["kept with shards", pytest.param("kept", marks=slow), pytest.param("unkept", marks=slow)]
-)
-def test_a_resumed_run_has_nothing_of_the_interrupted_step(how: str, scheduled: str, job: TrainJob, tmp_path):
+@pytest.mark.parametrize("how", ["kept with shards", pytest.param("kept", marks=slow)])
+def test_a_resumed_run_has_the_missing_shard_and_nothing_of_the_interrupted_step(
+    how: str, scheduled: str, job: TrainJob, tmp_path
+):
     agent = start(job, 2, restarts=0, TP=2, SCHEDULED=how, KILLS="3:optimizer:0")
     assert job.ended(agent) != 0
+    assert "lacks rank 0, and no replacement is coming. The job ends after step 2" in job.output(agent), job.story()
     with closing(TrainJob(tmp_path / "resumed")) as resumed:
         assert bits(resumed, start(resumed, 2, resume_option(job, agent, 2), TP=2, SCHEDULED=how)) == scheduled
 
@@ -94,6 +86,7 @@ def test_a_job_that_is_stopped_while_it_waits_saves_its_last_step(healthy: str, 
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("workers", [2, 4])
 def test_a_failure_behind_the_loop_costs_no_step(workers: int, healthy: str, job: TrainJob):
     agent = start(job, workers, TP=2, KILLS="5:end:1")

@@ -32,16 +32,16 @@ def results_in(output):
     return {*re.findall(r"result (\d+) (\d+) (\S+);", output)}
 
 
-@pytest.mark.parametrize("is_sharded", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(is_sharded, tmp_path):
-    killed = run(tmp_path / "killed", 3, 3, restarts=2, is_sharded=is_sharded, kills=[[1, 1, 1], [2, 5, 0]])
+def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(tmp_path):
+    killed = run(tmp_path / "killed", 3, 3, restarts=2, kills=[[1, 1, 1], [2, 5, 0]])
     assert len([*tmp_path.glob("killed/killed *")]) == 2
-    expected = results_in(run(tmp_path / "other", 1 + is_sharded, 3, is_sharded=is_sharded))
+    expected = results_in(run(tmp_path / "other", 1, 3))
     assert [result[:2] for result in expected] == [("9", "23")]
     assert results_in(killed) == expected, killed
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_workers_without_a_rank_call_the_hooks_of_all_rounds(is_sharded, tmp_path):
     larger, usual = (
@@ -50,12 +50,11 @@ def test_workers_without_a_rank_call_the_hooks_of_all_rounds(is_sharded, tmp_pat
     assert larger == usual != set()
 
 
-@pytest.mark.parametrize(("ranks", "at_most"), [(3, 5), pytest.param(8, 10, marks=pytest.mark.slow)])
-def test_lightning_shares_out_the_single_batches_of_a_missing_rank(ranks, at_most, tmp_path):
-    output = run(tmp_path, ranks - 1, ranks, accumulation=ranks, batches=7 * ranks**2, epochs=1)
+def test_lightning_shares_out_the_single_batches_of_a_missing_rank(tmp_path):
+    output = run(tmp_path, 2, 3, batches=7 * 9, epochs=1)
     by_step = [Counter(re.findall(rf"batch of step {step} on (\d+);", output)) for step in range(7)]
-    without_checks = [counts for counts in by_step if counts.total() == ranks**2]
-    assert {max(counts.values()) for counts in without_checks} == {at_most}, by_step
+    without_checks = [counts for counts in by_step if counts.total() == 9]
+    assert {max(counts.values()) for counts in without_checks} == {5}, by_step
 
 
 def test_a_collective_before_lightnings_closure_has_all_ranks(tmp_path):

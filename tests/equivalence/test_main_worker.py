@@ -61,9 +61,11 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Callable[..., dict[str,
     "kills",
     [
         ("batch-3", "before-epoch-8", "before-end"),
-        pytest.param(("before-gradient-6", "after-step-7", "before-epoch-11"), marks=slow),
         pytest.param(("setup", "batch-1", "before-step-4", "after-epoch-4", "before-step-11"), marks=slow),
-        pytest.param(("batch-2", "before-step-2", "after-step-2", "after-end"), marks=slow),  # and so do successors
+        pytest.param(  # the first three also hit successors
+            ("batch-2", "before-step-2", "after-step-2", "before-gradient-6", "before-epoch-11", "after-end"),
+            marks=slow,
+        ),
     ],
 )
 def test_a_successor_takes_over_where_the_main_worker_was_killed(kills, starter, healthy, tmp_path):
@@ -74,6 +76,7 @@ def test_a_successor_takes_over_where_the_main_worker_was_killed(kills, starter,
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kind", ["accelerate", "trainer", "lightning"])
 def test_so_it_does_in_the_frameworks(kind, warm, healthy, tmp_path):
     printed = run(warm, tmp_path, kind, *EVERYWHERE)
@@ -95,6 +98,7 @@ def test_so_it_does_in_later_trainings_and_with_other_engines(kind, kills, start
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("place", ["batch-6", "before-end"])
 def test_when_its_node_is_gone_another_worker_makes_room(place, job: TrainJob, starter, healthy, tmp_path):
     (tmp_path / "out").mkdir()
@@ -107,11 +111,11 @@ def test_when_its_node_is_gone_another_worker_makes_room(place, job: TrainJob, s
 
 
 @slow
-@pytest.mark.parametrize("supervisor", [[], ["-m", "elaswave.launch.supervise"]])
-def test_agents_and_supervisors_start_successors(supervisor, job: TrainJob, starter, healthy, tmp_path):
+def test_supervisors_start_successors(job: TrainJob, starter, healthy, tmp_path):
     (tmp_path / "out").mkdir()
-    variables = {"ELASWAVE_FORCE_SUPERVISE": "1"} if supervisor else {}
-    command = [*supervisor, SCRIPT, "own", str(tmp_path / "out"), "batch-2", "before-step-2", "before-end"]
+    variables = {"ELASWAVE_FORCE_SUPERVISE": "1"}
+    kills = ["batch-2", "before-step-2", "before-end"]
+    command = ["-m", "elaswave.launch.supervise", SCRIPT, "own", str(tmp_path / "out"), *kills]
     assert job.ended(job.torchrun(2, command=command, environment=variables)) == 0, job.story()
     assert files_in(tmp_path) == healthy(starter, "own"), job.story()
 
@@ -123,6 +127,7 @@ def test_a_survivor_takes_over_at_once_if_the_script_asks_only_later(starter, he
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kind", ["accelerate", "trainer", "lightning"])
 def test_so_it_does_without_a_successor_in_the_frameworks(kind, warm, healthy, tmp_path):
     run(warm, tmp_path, kind, "lazy", "before-step-3", "before-epoch-8", "before-end", workers=4, replace=False)
@@ -134,7 +139,7 @@ def test_so_it_does_without_a_successor_in_the_frameworks(kind, warm, healthy, t
     ("kind", "place"),
     [
         ("layers", "batch-3"),
-        *(pytest.param("own", place, marks=slow) for place in ("batch-6", "before-step-7")),
+        pytest.param("own", "before-step-7", marks=slow),
         pytest.param("sharded", "batch-3", marks=slow),
     ],
 )

@@ -1,6 +1,7 @@
 """A healthy job is torchrun's job: an observer sees no difference between them but the known ones.
 
-`RECORD_OBSERVER=1` takes mended differences off the list. Run that without `-n`, as each test rewrites the file.
+`RECORD_OBSERVER=1` takes mended differences off the list. Run that with `--draw all`, and without `-n`, as each
+test rewrites the file.
 """
 
 import os
@@ -22,6 +23,7 @@ def describe(name, group):
     return f"{name}: {wanted!r:.200} under torchrun, {found!r:.200} here, on rank {rank}, at {[*group.places]}"
 
 
+@pytest.mark.draw(1, each="part")
 @pytest.mark.timeout(1300)
 @pytest.mark.parametrize("part", ["state", "calls"])
 @pytest.mark.parametrize(

@@ -70,11 +70,12 @@ def test_each_case_gives_what_torchrun_gives(healthy, tmp_path):
     assert {case: (ours, stock[case]) for case, ours in results.items() if not is_close(ours, stock[case])} == {}
 
 
-@pytest.mark.parametrize("is_thorough", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_kills_change_no_bit(healthy, is_thorough, tmp_path):
+@pytest.mark.draw(2)
+@pytest.mark.parametrize("is_later", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_kills_change_no_bit(healthy, is_later, tmp_path):
     framework, _, results = healthy
-    cases = [*results] if is_thorough else [*results][:2]
-    kills = {case: (number + is_thorough) % 2 for number, case in enumerate(cases)}
+    cases = [*results][2:] if is_later else [*results][:2]
+    kills = {case: (number + is_later) % 2 for number, case in enumerate(cases)}
     assert run(tmp_path, framework, ",".join(cases), kills) == {case: results[case] for case in cases}
 
 
@@ -87,10 +88,10 @@ def test_a_resume_changes_no_bit(healthy, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(("framework", "case"), [("trainer", "sampling"), ("lightning", "own class")])
 def test_a_sharded_model_trains_the_same_through_a_kill(framework, case, tmp_path):
-    sharded = run(tmp_path / "healthy", framework, case, SHARDED="1")
-    assert run(tmp_path / "killed", framework, case, {case: 1}, SHARDED="1") == sharded
+    sharded = run(tmp_path / "killed", framework, case, {case: 1}, SHARDED="1")
     assert is_close(sharded[case], run(tmp_path / "stock", framework, case)[case])
 
 

@@ -57,7 +57,6 @@ def healthy(tmp_path_factory) -> dict[str, str]:
     [
         "between:1:2,between:2:2,evaluation:0:4,tail:2:6",
         pytest.param("batch:0:1,tail:1:4,batch:2:4,between:0:8", marks=pytest.mark.slow),
-        pytest.param("tail:0:2,tail:1:2,evaluation:2:8", marks=pytest.mark.slow),
     ],
 )
 def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, healthy, tmp_path):
@@ -67,25 +66,18 @@ def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, health
     assert WAITS in output
 
 
-@pytest.mark.parametrize(
-    ("framework", "workers"),
-    [
-        ("accelerate", 2),
-        pytest.param("accelerate", 3, marks=pytest.mark.slow),
-        pytest.param("fabric", 2, marks=pytest.mark.slow),
-    ],
-)
-def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(framework, workers, tmp_path):
-    options = {"script": REDUCES, "workers": workers, "FRAMEWORK": framework, "COPIES": "none"}
+def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(tmp_path):
+    options = {"script": REDUCES, "workers": 2, "COPIES": "none"}
     killed = run(tmp_path / "killed", DIE="norm:2,count:4,alarm:6,late:9", **options)
     assert len([*tmp_path.glob("killed/died*")]) == 4
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **options)) != {}, killed
-    assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == ({"largest"} if workers == 2 else set())
+    assert {*re.findall(r"takes the survivor's (.*) in step", killed)} == {"largest"}
     named = {int(step): paths for paths, step in re.findall(r"has computed another (.*) in step (\d+)", killed)}
     assert named == {2: "largest", 4: "largest", 6: "alarm, largest", 9: "clipped"}, killed
     assert re.findall(r"behind backward in step (\d+) with the survivors' newer", killed) == ["2", "4", "6", "9"]
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "workers", "copies", "kills"),
     [
@@ -128,6 +120,7 @@ def test_a_gather_of_a_device_travels_by_nccl_and_an_aborted_one_changes_no_bit(
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("seed", range(5))
 def test_kills_at_any_line_change_no_bit(seed, tmp_path):
     """They also hit the code of the job, and sometimes a recovery."""

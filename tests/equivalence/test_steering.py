@@ -7,11 +7,12 @@ from typing import NamedTuple
 
 import pytest
 from support import warm
+from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from support.training import digests
 
 SCRIPT = str(ROOT / "tests/support/steered_script.py")
-SLOW = pytest.mark.slow
+FRAMEWORKS = ("accelerate", "sharded", "trainer", "lightning")
 
 
 class Ending(NamedTuple):
@@ -38,9 +39,8 @@ def run(folder: Path, framework: str, use: str, *, fails: bool = False, workers:
         )
 
 
-@pytest.mark.parametrize(
-    "framework", ["accelerate", "lightning", pytest.param("sharded", marks=SLOW), pytest.param("trainer", marks=SLOW)]
-)
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", only("accelerate", "lightning", of=FRAMEWORKS))
 def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_same_bits(framework, tmp_path):
     healthy = run(tmp_path / "healthy", framework, "plateau")
     ended = run(tmp_path / "ended", framework, "plateau", fails=True, DIE="batch:6")
@@ -51,9 +51,8 @@ def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_s
     assert resumed.digests[16] == healthy.digests[16]
 
 
-@pytest.mark.parametrize(
-    "framework", ["accelerate", *(pytest.param(name, marks=SLOW) for name in ("sharded", "trainer", "lightning"))]
-)
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", only("accelerate", of=FRAMEWORKS))
 def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
     shrunk = run(tmp_path / "shrunk", framework, "log", DIE="batch:6")
     assert "goes on without rank 1" in shrunk.output
@@ -61,9 +60,8 @@ def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
     assert shrunk.digests[16] == run(tmp_path / "healthy", framework, "log").digests[16]
 
 
-@pytest.mark.parametrize(
-    "framework", ["accelerate", *(pytest.param(name, marks=SLOW) for name in ("sharded", "trainer", "lightning"))]
-)
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", only("accelerate", of=FRAMEWORKS))
 def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(framework, tmp_path):
     ended = run(tmp_path, framework, "plateau", fails=True, DIE="batch:2")
     assert "may lack batches after step 1" in ended.output, ended.output
@@ -79,7 +77,7 @@ def test_a_rank_that_fails_outside_of_its_batch_keeps_its_counters_and_names_its
     assert re.findall(r"STEPS (\d+);", resumed.output) == ["16"] * 3, resumed.output
 
 
-@SLOW
+@pytest.mark.slow
 def test_a_job_that_is_started_with_fewer_workers_goes_on_and_warns(tmp_path):
     smaller = run(tmp_path, "accelerate", "plateau", workers=2, ELASWAVE_WORKERS="3")
     assert "the weights may differ" in smaller.output
