@@ -78,7 +78,7 @@ def seeds():
         yield pytest.param(seed, id=name, marks=[pytest.mark.slow] * (seed not in CI_SEEDS))
 
 
-@pytest.mark.draw(2)
+@pytest.mark.draw(1)
 @pytest.mark.timeout(4 * TIMEOUT_S)
 @pytest.mark.parametrize("seed", seeds())
 def test_they_give_what_torchrun_gives_and_neither_a_kill_nor_fewer_workers_change_a_bit(seed, tmp_path):

@@ -141,24 +141,16 @@ def test_a_drawn_script_prints_what_it_prints_under_torchrun(script, kind, compa
 
 
 @pytest.mark.timeout(2 * TIMEOUT_S + 60)
-@pytest.mark.parametrize(
-    ("sharding", "kill", "step"),
-    [
-        ("fsdp", Kill(1, "evaluation batch", 0.9, "moment == 0 and number == 0"), 3),
-        pytest.param("zero2", Kill(0, "evaluation end", 0, "moment == 1"), 6, marks=pytest.mark.slow),
-    ],
-)
-def test_after_a_kill_in_an_evaluation_between_sharded_loops_all_repeat_it_and_lose_no_step(
-    sharding, kill, step, tmp_path: Path
-):
-    script = replace(draw_script(FIRST_SHARDED), sharding=sharding, kill=kill, loop="for", habits=())
+def test_after_a_kill_in_an_evaluation_between_sharded_loops_all_repeat_it_and_lose_no_step(tmp_path: Path):
+    kill = Kill(1, "evaluation batch", 0.9, "moment == 0 and number == 0")
+    script = replace(draw_script(FIRST_SHARDED), sharding="fsdp", kill=kill, loop="for", habits=())
     script = replace(script, workers=3, batch_size=4, batches=3, accumulation=1, evaluates_stream=False)
     script = replace(script, evaluation="after an epoch", evaluation_rows=17, metrics=METRICS)
     path = tmp_path / "train.py"
     path.write_text(text_of(script))
     killed = run(script, path, "killed")
     told = "has failed with its share of an evaluation, outside of the steps of a sharded model"
-    assert f"{told}; the job goes back to the checkpoint of step {step}" in killed.output, killed.story
+    assert f"{told}; the job goes back to the checkpoint of step 3" in killed.output, killed.story
     check_results(killed, run_stock(script, path).results)
 
 

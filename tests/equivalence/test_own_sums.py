@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import results_in
 
@@ -57,9 +56,9 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(framework, acc
     assert results_in(story, story) == expected_of(case), story
 
 
-@pytest.mark.parametrize("framework", only("lightning", of=["lightning", "trainer"]))
-def test_each_rank_of_a_sharded_model_keeps_its_own_share(framework, tmp_path):
-    case = case_of(framework, (STEPS + 1, "batch", 1), (2 * STEPS + 2, "batch", 0), is_sharded=True, shows_shares=True)
+def test_each_rank_of_a_sharded_model_keeps_its_own_share(tmp_path):
+    kills = (STEPS + 1, "batch", 1), (2 * STEPS + 2, "batch", 0)
+    case = case_of("lightning", *kills, is_sharded=True, shows_shares=True)
     story = run(case, tmp_path, ELASWAVE_SPARES="0")
     shares = {f"shares {epoch}": [2 * STEPS] * 3 for epoch in range(1, EPOCHS + 1)}
     assert results_in(story, story) == expected_of(case) | shares, story

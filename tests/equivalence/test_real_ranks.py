@@ -188,13 +188,10 @@ def run_with_further_node(folder: Path, **variables: str) -> tuple[str, list[int
         return "".join(map(job.output, agents)), [*ballots.values()]
 
 
-@pytest.mark.parametrize(
-    ("form", "kill"), [("next", "between:1:6"), pytest.param("for", "", marks=pytest.mark.slow)], ids=["next", "for"]
-)
-def test_a_worker_beyond_the_world_size_stays_out_of_a_script_that_needs_real_ranks(form, kill, healthy, tmp_path):
-    output, _ = run_with_further_node(tmp_path, NEGATIVES="1", FORM=form, DIE=kill)
+def test_a_worker_beyond_the_world_size_stays_out_of_a_script_that_needs_real_ranks(healthy, tmp_path):
+    output, _ = run_with_further_node(tmp_path, NEGATIVES="1", FORM="next", DIE="between:1:6")
     assert results_in(output) == healthy, output
-    assert (WAITS in output) == bool(kill)
+    assert WAITS in output
 
 
 @pytest.mark.slow

@@ -60,10 +60,8 @@ def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
     assert shrunk.digests[16] == run(tmp_path / "healthy", framework, "log").digests[16]
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("framework", only("accelerate", of=FRAMEWORKS))
-def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(framework, tmp_path):
-    ended = run(tmp_path, framework, "plateau", fails=True, DIE="batch:2")
+def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(tmp_path):
+    ended = run(tmp_path, "accelerate", "plateau", fails=True, DIE="batch:2")
     assert "may lack batches after step 1" in ended.output, ended.output
     assert not ended.totals
     assert ended.resuming, ended.output
