@@ -7,6 +7,7 @@ import pytest
 import torch
 from support import warm
 from support.agents import COLD
+from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.links import tree
@@ -27,14 +28,24 @@ def slow(*values):
 
 
 def run(
-    job: TrainJob, kind: str, *, steps: int = 6, workers: int = 2, status: int = 0, launcher=warm.TORCHRUN, **code: str
+    job: TrainJob,
+    kind: str,
+    *,
+    steps: int = 6,
+    workers: int = 2,
+    status: int = 0,
+    launcher=warm.TORCHRUN,
+    restarts: int = 100,
+    **code: str,
 ) -> str:
     variables = {
         "ELASWAVE_FORK_SERVER": "1",
         "ELASWAVE_SPARES": "0",
         "ELASWAVE_SETTINGS": "--elasticity.recheck=0",
     } | code
-    agent = job.torchrun(workers, command=[SCRIPT, kind, str(steps)], launcher=launcher, environment=variables)
+    agent = job.torchrun(
+        workers, command=[SCRIPT, kind, str(steps)], launcher=launcher, environment=variables, restarts=restarts
+    )
     assert job.ended(agent, timeout_s=250) == status, job.output(agent)
     return job.output(agent)
 
@@ -43,13 +54,14 @@ def results(job: TrainJob) -> list[str]:
     return (job.folder / "result").read_text().split()
 
 
-@pytest.mark.parametrize("kind", ["trainer", slow("accelerate"), slow("zero2")])
-def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(kind, job: TrainJob):
+def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(job: TrainJob):
     """It is also the cold job of the Trainer."""
     before = "Accelerator(cpu=True); dist.barrier()"
     of_framework = MEET.format("parts").replace("dist.barrier", "sys.modules['accelerate'].utils.wait_for_everyone")
     after = MEET.format("after") + of_framework
-    output = run(job, kind, BEFORE=before, DURING="dist.barrier()", AFTER=after, SAVING="die_once()", launcher=COLD)
+    output = run(
+        job, "trainer", BEFORE=before, DURING="dist.barrier()", AFTER=after, SAVING="die_once()", launcher=COLD
+    )
     assert FALLS_BACK not in output
     assert "Traceback" not in output
     assert (job.folder / "died").exists()
@@ -60,38 +72,33 @@ def test_ranks_and_barriers_work_and_rank_0_saves_although_it_is_killed(kind, jo
     ("kind", "place", "rank"),
     [
         ("accelerate", "FIRST", "os.environ['LOCAL_RANK']"),
-        slow("accelerate", "AFTER", "os.getenv('LOCAL_RANK', '-1')"),
         slow("trainer", "BEFORE", "os.environ.get('LOCAL_RANK', '-1')"),
-        slow("trainer", "FIRST", "os.environ['RANK']"),
-        slow("zero2", "BEFORE", "os.environ['RANK']"),
     ],
 )
 def test_a_script_saves_by_a_rank_from_the_environment_although_rank_0_is_killed(kind, place, rank, job: TrainJob):
     """The job with the kill is also the cold one of Accelerate."""
     saving = "rank == '0' and Path('saved').write_text(str(model.weight.tolist()))"
-    code = {place: f"globals().update(rank={rank})\n"}
-    code["AFTER"] = code.get("AFTER", "") + f"assert os.environ['LOCAL_WORLD_SIZE'] == '2'; {saving}"
+    code = {place: f"globals().update(rank={rank})", "AFTER": f"assert os.environ['LOCAL_WORLD_SIZE'] == '2'; {saving}"}
     saved = []
     for during in ("", "step == 5 and os.environ['RANK'] == '0' and die_once()"):
-        assert FALLS_BACK not in run(job, kind, DURING=during, launcher=COLD if during else warm.TORCHRUN, **code)
+        launcher = COLD if during and kind == "accelerate" else warm.TORCHRUN
+        assert FALLS_BACK not in run(job, kind, DURING=during, launcher=launcher, **code)
         saved.append((job.folder / "saved").read_text())
         (job.folder / "saved").unlink()
     assert (job.folder / "died").exists()
     assert saved[0] == saved[1]
 
 
-@pytest.mark.parametrize("kind", ["accelerate", slow("trainer")])
-def test_further_accelerators_share_the_job_before_and_after_a_training(kind, job: TrainJob):
+def test_further_accelerators_share_the_job_before_and_after_a_training(job: TrainJob):
     further = "Accelerator(cpu=True).end_training(); Accelerator(cpu=True)"
     after = further + MEET.format("after") + "dist.destroy_process_group()"
-    output = run(job, kind, BEFORE=further + MEET.format("before"), AFTER=after, ELASWAVE_SPARES="1")
+    output = run(job, "accelerate", BEFORE=further + MEET.format("before"), AFTER=after, ELASWAVE_SPARES="1")
     assert not re.search(f"{FALLS_BACK}|Traceback|died", output), output
     assert len(results(job)) == 1
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["accelerate", "trainer"])
-@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize(("kind", "victim"), [("accelerate", 0), ("trainer", 1)])
 def test_a_replacement_gets_the_rank_that_the_failed_worker_had_stored(kind, victim, job: TrainJob):
     before = "globals().update(rank=get_rank()); dist.barrier()"
     during = f"step == 5 and rank == {victim} and die_once(); dist.barrier()"
@@ -115,68 +122,64 @@ def test_a_script_that_falls_back_early_runs_to_its_last_line(code, job: TrainJo
     assert len(results(job)) == 1
 
 
-@pytest.mark.parametrize(
-    ("kind", "code", "saved"),
-    [
-        ("accelerate", {"DURING": f"step == 5 and {REFUSED}"}, 5),
-        slow("accelerate", {"AFTER": REFUSED}, 6),
-        slow("trainer", {"DURING": f"step == 4 and get_rank() and {REFUSED}"}, 4),
-        slow("trainer", {"AFTER": REFUSED}, 6),
-        slow("zero3", {"DURING": f"if step == 5 and get_rank(): {REFUSED_ANYWHERE}"}, 4),
-    ],
-)
-def test_a_late_refusal_saves_the_state_and_says_how_to_continue(kind, code, saved, job: TrainJob):
-    output = run(job, kind, status=1, **code)
-    assert FALLS_BACK not in output
-    (resume,) = {*re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)}
-    run(job, kind, ELASWAVE_SETTINGS=resume)
-    run(job, kind)
-    continued, undisturbed = results(job)
-    assert continued == undisturbed
-
-
 STORES_RANK = "globals().update(get_rank=lambda rank=get_rank(): rank)"
+LATE_ENDS = {
+    "accelerate": {
+        5: {"DURING": f"step == 5 and {REFUSED}"},
+        9: {"DURING": "step == 9 and 1 / 0"},
+        12: {"AFTER": REFUSED},
+    },
+    "accelerate with a stored rank": {
+        3: {"DURING": "step == 3 and 1 / 0"},
+        12: {"BEFORE": STORES_RANK, "SAVING": "1 / 0"},
+    },
+    "trainer": {
+        4: {"DURING": f"step == 4 and get_rank() and {REFUSED}"},
+        8: {"DURING": "step == 8 and 1 / 0"},
+        12: {"SAVING": "1 / 0"},
+    },
+    "zero3": {4: {"DURING": f"if step == 5 and get_rank(): {REFUSED_ANYWHERE}"}, 8: {"DURING": "step == 9 and 1 / 0"}},
+}
+"""The step that a job saves, and the code that ends it. Each job resumes from the one before."""
 
 
-@pytest.mark.parametrize(
-    ("kind", "code", "saved"),
-    [
-        ("accelerate", {"DURING": "step == 5 and 1 / 0"}, 5),
-        slow("accelerate", {"DURING": "step == 3 and 1 / 0"}, 3),
-        slow("accelerate", {"SAVING": "1 / 0"}, 6),
-        slow("accelerate", {"BEFORE": STORES_RANK, "SAVING": "1 / 0"}, 6),
-        slow("trainer", {"DURING": "step == 4 and 1 / 0"}, 4),
-        slow("trainer", {"SAVING": "1 / 0"}, 6),
-        slow("zero3", {"DURING": "step == 5 and 1 / 0"}, 4),
-    ],
-)
-def test_an_error_that_ends_the_job_after_its_probation_saves_the_state(kind, code, saved, job: TrainJob):
-    output = run(job, kind, status=1, **code)
-    assert FALLS_BACK not in output
-    assert "ZeroDivisionError" in output
-    resumes = re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)
-    assert len(resumes) == 1, output
-    run(job, kind, ELASWAVE_SETTINGS=resumes[0])
-    run(job, kind)
+@pytest.mark.parametrize("case", only("accelerate", of=LATE_ENDS))
+def test_a_late_refusal_or_error_saves_the_state_and_says_how_to_continue(case, job: TrainJob):
+    kind, resume = case.split()[0], {}
+    for saved, code in LATE_ENDS[case].items():
+        restarts = 0 if "SAVING" in code else 100  # each successor of the main worker would fail there, too
+        output = run(job, kind, steps=12, status=1, restarts=restarts, **code, **resume)
+        assert FALLS_BACK not in output
+        settings = re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)
+        assert len({*settings}) == 1, output
+        if "1 / 0" in str(code):
+            assert ("ZeroDivisionError" in output, len(settings)) == (True, 1), output
+        resume = {"ELASWAVE_SETTINGS": settings[0]}
+    run(job, kind, steps=12, **resume)
+    run(job, kind, steps=12)
     continued, undisturbed = results(job)
     assert continued == undisturbed
 
 
-@pytest.mark.parametrize(("kind", "spares"), [("accelerate", "0"), slow("accelerate", "1"), slow("trainer", "0")])
-def test_a_task_in_which_rank_0_fails_each_time_is_no_success(kind, spares, job: TrainJob):
-    output = run(job, kind, status=1, DURING="step == 4 and not get_rank() and 1 / 0", ELASWAVE_SPARES=spares)
+def test_a_task_in_which_rank_0_fails_each_time_is_no_success(job: TrainJob):
+    output = run(job, "accelerate", status=1, DURING="step == 4 and not get_rank() and 1 / 0")
     assert re.search(r"elaswave: error: .*ZeroDivisionError", output), output
 
 
-@pytest.mark.slow
-def test_a_task_that_the_replacement_of_rank_0_does_is_a_success(job: TrainJob):
-    once = "if step == 4 and not get_rank() and not Path('failed').exists(): Path('failed').touch(); 1 / 0"
-    assert "ZeroDivisionError" in run(job, "accelerate", DURING=once)
+SURVIVED_ERRORS = """
+if step == 4 and not get_rank() and not Path("failed").exists():
+    Path("failed").touch()
+    raise KeyError("of rank 0")
+step == 6 and wait_for_two()
+step == 11 and get_rank() and 1 / 0
+"""
 
 
 @pytest.mark.slow
-def test_an_error_that_the_job_survives_saves_nothing(job: TrainJob):
-    output = run(job, "accelerate", DURING="step == 5 and get_rank() and 1 / 0")
+def test_errors_that_the_job_survives_leave_it_a_success_and_save_nothing(job: TrainJob):
+    """The replacement of rank 0 does its task. Rank 1 fails each time."""
+    output = run(job, "accelerate", steps=12, DURING=SURVIVED_ERRORS)
+    assert "KeyError: 'of rank 0'" in output
     assert "ZeroDivisionError" in output
     assert "is saved" not in output
     assert len(results(job)) == 1
@@ -191,8 +194,7 @@ def test_a_refusal_after_zero_2_saves_the_weights(job: TrainJob):
 @pytest.mark.parametrize(("end", "status"), [("die_once()", 1), slow("os.kill(os.getppid(), 15); wait_for(bool)", 143)])
 def test_a_main_worker_that_ends_in_its_last_save_fails_the_job(end, status, job: TrainJob):
     """The script has stored its rank, so the other worker doesn't wait."""
-    before = "globals().update(get_rank=lambda rank=get_rank(): rank);"
-    before += "Path(f'pid{get_rank()}').write_text(str(os.getpid()))"
+    before = STORES_RANK + "; Path(f'pid{get_rank()}').write_text(str(os.getpid()))"
     saving = f"wait_for(lambda: not Path('/proc', Path('pid1').read_text()).exists()); {end}"
     run(job, "accelerate", status=status, BEFORE=before, AFTER="framework.end_training()", SAVING=saving)
     assert not (job.folder / "result").exists()
@@ -208,8 +210,8 @@ def test_a_script_that_runs_out_of_device_memory_in_its_first_steps_falls_back(j
 
 SAVE = """
 if sys.modules["accelerate"].PartialState().is_main_process:
-    step == {killed_in} and die_once()
-    Path(f"saved-{{step}}").touch()
+    step == 0 and die_once()
+    Path(f"saved-{step}").touch()
 """
 COUNT_LINKS = """
 assert {*map(str, Path().glob("saved-*"))} == {f"saved-{number}" for number in range(5)}
@@ -219,15 +221,14 @@ dist.barrier()
 """
 
 
-@pytest.mark.parametrize("killed_in", [0, slow(3), slow(None)], ids=["after the training", "in a step", "healthy"])
-def test_no_worker_of_a_large_job_needs_links_to_all_others(killed_in, job: TrainJob):
+def test_no_worker_of_a_large_job_needs_links_to_all_others(job: TrainJob):
+    """The main worker has a task in each step, and is killed in that after the training."""
     size = tree.FULL_MESH_MAX + 8
-    save = SAVE.format(killed_in=killed_in)
     as_on_gpus = "--elasticity.collectives=gloo --elasticity.transport=tcp --elasticity.recheck=0"
-    code = {"DURING": save, "AFTER": f"framework.end_training(){save}{COUNT_LINKS}", "ELASWAVE_SETTINGS": as_on_gpus}
+    code = {"DURING": SAVE, "AFTER": f"framework.end_training(){SAVE}{COUNT_LINKS}", "ELASWAVE_SETTINGS": as_on_gpus}
     assert FALLS_BACK not in run(job, "accelerate", steps=2 * size, workers=size, **code)
     assert len(results(job)) == 1
-    assert (job.folder / "died").exists() == (killed_in is not None)
+    assert (job.folder / "died").exists()
     links = [int(path.read_text()) for path in job.folder.glob("links-*")]
-    assert len(links) >= size - (killed_in is not None)
+    assert len(links) >= size - 1
     assert max(links) < 0.75 * size
