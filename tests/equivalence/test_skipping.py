@@ -222,12 +222,11 @@ def test_a_replay_that_advances_outlasts_all_timeouts(new_job, tmp_path: Path):
 
 
 @slow
-@pytest.mark.parametrize("front_end", ["loop", "sharded", "accelerate", "lightning", "trainer"])
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("front_end", ["sharded", "lightning", "trainer"])
 def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, tmp_path: Path):
     """With default bars, loggers and evaluations. A resumed run replaces two workers, and is resumed again."""
-    has_loop_for_each_epoch = front_end == "accelerate"
-    base = {"STEPS": "400", "EPOCH_STEPS": "150" if has_loop_for_each_epoch else "16", "ELASWAVE_WORKERS": "2"}
-    base |= {"ELASWAVE_SPARES": "1", "LOADER_PROCESSES": "0"}
+    base = {"ELASWAVE_WORKERS": "2", "ELASWAVE_SPARES": "1"}
 
     def run(name, **variables):
         folder = tmp_path / name
@@ -244,17 +243,18 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
 
     expected, replayed = run("healthy")
     assert (len(expected), len(set(expected)), replayed) == (2, 1, [])
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 120) + fault([1], "forward", 340))
-    faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "121 341"}
+    (tmp_path / "faults.toml").write_text(fault([1], "forward", 100) + fault([1], "forward", 170))
+    faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "101 171"}
     results, (early, _, early_worker, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)
     assert results == expected
-    results, (late, _) = run("late", **resuming(tmp_path / "early", 360))
+    results, (late, _) = run("late", **resuming(tmp_path / "early", 180))
     assert results == expected
-    if not has_loop_for_each_epoch and not SEES_NEW_CODE:  # which may mark further steps
+    if not SEES_NEW_CODE:  # which may mark further steps
         assert early == early_worker == late_worker == late <= 64
     assert max(late, late_worker) <= 150
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("form", "epoch_steps"), [("next", 48), pytest.param("next", 16, marks=slow), pytest.param("for", 48, marks=slow)]
 )

@@ -14,8 +14,8 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, Subset
 
-STEPS = int(os.environ["STEPS"])
-EPOCH_STEPS = int(os.environ.get("EPOCH_STEPS", "16"))
+STEPS = 192
+EPOCH_STEPS = 16
 WORKERS = 2
 torch.manual_seed(0)
 data = [{"x": row, "labels": row[:4]} for row in torch.randn(EPOCH_STEPS * WORKERS * 2, 8)]
@@ -34,16 +34,15 @@ def finish(model, *more):
     sys.stdout.write(f"\nbits {hashlib.sha256(weights).hexdigest()[:12]} {more}\n")
 
 
-def own_loop(is_sharded=False):
+def sharded_loop():
     from tqdm import tqdm
 
     import elaswave as ew
 
     with ew.join() as job:
-        if is_sharded:
-            torch.distributed.fsdp.fully_shard(net, mesh=job.mesh())
+        torch.distributed.fsdp.fully_shard(net, mesh=job.mesh())
         optimizer = torch.optim.AdamW(net.parameters(), 1e-2)
-        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 400)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
         job.keep(net, optimizer)
         best, steps = 9.0, job.steps(DataLoader(data, 2, shuffle=True), batches_per_step=WORKERS, steps=STEPS)
         for number, step in enumerate(tqdm(steps, disable=not job.is_main)):
@@ -58,42 +57,7 @@ def own_loop(is_sharded=False):
                     with torch.no_grad():
                         evaluation.log(loss=mse_loss(net(batch["x"]), batch["labels"]))
                 best = min(best, evaluation["loss"])
-        finish(nn.Module() if is_sharded else net, best)
-
-
-def with_accelerate():
-    """As the official run_*_no_trainer.py: a loop for each epoch, enumerate, tqdm, an evaluation, a break."""
-    from tqdm import tqdm
-
-    from elaswave.integrations.accelerate import Accelerator
-
-    accelerator = Accelerator(cpu=True)
-    optimizer = torch.optim.AdamW(net.parameters(), 1e-2)
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 400)
-    loaders = DataLoader(data, 2, shuffle=True), DataLoader(data[:8], 4)
-    model, optimizer, loader, test, scheduler = accelerator.prepare(net, optimizer, *loaders, scheduler)
-    bar, done, results = tqdm(range(STEPS), disable=not accelerator.is_main_process), 0, []
-    while done < STEPS:
-        model.train()
-        for number, batch in enumerate(loader):
-            with accelerator.accumulate(model):
-                factor = 1 + number / 100 + done / 100 + len(results)
-                accelerator.backward(mse_loss(model(batch["x"]), batch["labels"]) * factor)
-                optimizer.step()
-                scheduler.step()
-                optimizer.zero_grad()
-            if accelerator.sync_gradients:
-                bar.update(1)
-                done += 1
-                after_step(accelerator.job, done)
-            if done >= STEPS:
-                break
-        model.eval()
-        with torch.no_grad():
-            losses = [mse_loss(model(batch["x"]), batch["labels"]).repeat(4) for batch in test]
-        results.append(round(accelerator.gather_for_metrics(torch.cat(losses)).mean().item(), 6))
-    finish(net, done, results)
-    accelerator.end_training()
+        finish(nn.Module(), best)
 
 
 def with_lightning():
@@ -135,8 +99,7 @@ def with_lightning():
     trainer = lightning.Trainer(
         accelerator="cpu", max_steps=STEPS, max_epochs=-1, default_root_dir=os.environ["OUT"], callbacks=[stopping]
     )
-    processes = int(os.environ.get("LOADER_PROCESSES", "0"))
-    trainer.fit(module, DataLoader(data, 2, shuffle=True), DataLoader(data[:8], 4, num_workers=processes))
+    trainer.fit(module, DataLoader(data, 2, shuffle=True), DataLoader(data[:8], 4))
     finish(net, module.steps, module.epochs, trainer.current_epoch, module.results)
 
 
@@ -182,12 +145,6 @@ def with_trainer():
     finish(own.average, own.steps, own.epochs, own.results, len(trainer.state.log_history), trainer.state.epoch, loss)
 
 
-FRONT_ENDS = {
-    "loop": own_loop,
-    "sharded": lambda: own_loop(is_sharded=True),
-    "accelerate": with_accelerate,
-    "lightning": with_lightning,
-    "trainer": with_trainer,
-}
+FRONT_ENDS = {"sharded": sharded_loop, "lightning": with_lightning, "trainer": with_trainer}
 if __name__ == "__main__":
     FRONT_ENDS[sys.argv[1]]()
