@@ -79,6 +79,7 @@ def train(folder: Path, framework: str, workers: int, cases: dict[str, dict], ho
     return {path.stem: json.loads(path.read_text()) for path in folder.glob("*.result")}
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "workers"),
     [*ADAPTERS.items(), *(pytest.param(name, 5 - count, marks=pytest.mark.slow) for name, count in ADAPTERS.items())],

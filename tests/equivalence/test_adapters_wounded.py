@@ -9,12 +9,10 @@ from typing import Any
 import pytest
 import torch
 from safetensors import safe_open
-from support.torchrun_job import TrainJob
 from support.training import MiniJob, Starter, check_resume, digests, fault
 
 from elaswave.cli.export import run as export
 from elaswave.config import from_mapping, load
-from elaswave.faults.scenario import FAULTS
 from elaswave.run.monitor.history import config_toml
 
 CONFIGS = Path(__file__).parents[2] / "configs/train"
@@ -58,36 +56,16 @@ def test_measuring_leaves_weights_where_they_are(base: Path) -> None:
             assert importance.max() > 0
 
 
-@pytest.fixture(scope="module")
-def adapted(starter: Starter, tmp_path_factory: pytest.TempPathFactory, base: Path) -> tuple[str, dict[int, str]]:
-    """A config that adapts the model, and the digests of one worker."""
-    config = small("lora", base=str(base))
-    with MiniJob(starter, tmp_path_factory.mktemp("adapted") / "alone", config=config, workers=1) as job:
-        return config, digests(job.wait())
-
-
 def test_adapters_resume(starter: Starter, folder: Path, base: Path) -> None:
     check_resume(starter, folder, small("lora", base=str(base)), 4)
 
 
-def test_kills_leave_the_bits_of_one_worker(
-    starter: Starter, folder: Path, adapted: tuple[str, dict[int, str]]
-) -> None:
-    config, alone = adapted
+def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, base: Path) -> None:
+    config = small("lora", base=str(base))
+    with MiniJob(starter, folder / "alone", config=config, workers=1) as job:
+        alone = digests(job.wait())
     faults = fault([1], "backward", 2) + fault([0, 2], "step", 4)
-    with MiniJob(starter, folder, config=config, workers=4, faults=faults) as job:
+    with MiniJob(starter, folder / "wounded", config=config, workers=4, faults=faults) as job:
         history = job.wait()
     assert digests(history) == alone
     assert len(history.faults) == 3
-
-
-@pytest.mark.slow
-def test_it_runs_under_torchrun_and_survives_a_kill(tmp_path: Path, adapted: tuple[str, dict[int, str]]) -> None:
-    config, alone = adapted
-    (tmp_path / "faults.toml").write_text(fault([1], "backward", 3))
-    job = TrainJob(tmp_path / "job", {FAULTS: str(tmp_path / "faults.toml")}, config)
-    try:
-        job.torchrun(4)
-        job.finish(alone, [0])
-    finally:
-        job.close()

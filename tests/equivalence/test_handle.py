@@ -61,13 +61,13 @@ def test_alone(job: TrainJob):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", PLACES[1:])
-def test_a_run_resumes_from_what_was_saved_there(job: TrainJob, place: str):
+def test_a_run_resumes_from_what_was_saved_at_each_place(job: TrainJob):
     whole = run_alone(job)
     torch.save({"place": "of a step"}, job.folder / "value-before.pt")
-    resumed = run_alone(job, f"--checkpoint.resume=checkpoint-{place}")
-    assert resumed["weight"] == whole["weight"]
-    assert torch.load(job.folder / "value-before.pt") == {"place": "of a step"}
+    for place in reversed(PLACES[1:]):  # a resumed run writes the later checkpoints again
+        resumed = run_alone(job, f"--checkpoint.resume=checkpoint-{place}")
+        assert resumed["weight"] == whole["weight"], place
+        assert torch.load(job.folder / "value-before.pt") == {"place": "of a step"}, place
 
 
 def test_with_several_workers(job: TrainJob):
@@ -79,6 +79,7 @@ def test_with_several_workers(job: TrainJob):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(2)
 @pytest.mark.parametrize("place", PLACES)
 def test_work_is_done_once_if_the_main_worker_dies_in_it(job: TrainJob, place: str):
     agent = job.torchrun(3, command=[SCRIPT], environment={"DIE_AT": place, "ELASWAVE_SPARES": "1"})

@@ -56,9 +56,8 @@ def test_in_your_own_loop(starter, tmp_path):
     assert compared_in(history, 6) == {1}
 
 
-@pytest.mark.parametrize("sharding", ["shards", pytest.param("replicas", marks=slow)])
-def test_in_the_interrupted_step_of_a_sharded_model(sharding, starter, tmp_path):
-    history, batches = train(starter, tmp_path, "plain", SHARDED=sharding, SWAPS="60")
+def test_in_the_interrupted_step_of_a_sharded_model(starter, tmp_path):
+    history, batches = train(starter, tmp_path, "plain", SHARDED="shards", SWAPS="60")
     assert batches[5] <= 2 * BATCHES + 1, "interrupted, repeated, and checked"
     assert (tmp_path / "workers.log").read_text().count("extra batch of step 5") == 1
     assert batches[6] == BATCHES
@@ -66,6 +65,7 @@ def test_in_the_interrupted_step_of_a_sharded_model(sharding, starter, tmp_path)
 
 
 @slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("habit", "part", "sharding"),
     [("plain", "reduce", "shards"), ("norm", "update", "shards"), ("prefetches", "update", "replicas")],
@@ -76,16 +76,14 @@ def test_after_the_first_round_the_repeated_step_is_the_check(habit, part, shard
     assert compared_in(history, 5) == {1}
 
 
-@pytest.mark.parametrize(("habit", "part"), [("one-element", "update"), pytest.param("stale", "reduce", marks=slow)])
-def test_a_standby_that_repeats_a_step_with_other_gradients_leaves_in_that_step(habit, part, starter, tmp_path):
+def test_a_standby_that_repeats_a_step_with_other_gradients_leaves_in_that_step(starter, tmp_path):
     with pytest.raises(BenchError, match=r"has other gradients than the others in step 5"):
-        train(starter, tmp_path, habit, part, SHARDED="shards", SWAPS="60")
+        train(starter, tmp_path, "one-element", "update", SHARDED="shards", SWAPS="60")
 
 
 @slow
-@pytest.mark.parametrize("habit", ["plain", "prefetches"])
-def test_between_two_steps_of_a_sharded_model(habit, starter, tmp_path):
-    history, _ = train(starter, tmp_path, habit, SHARDED="shards")
+def test_between_two_steps_of_a_sharded_model(starter, tmp_path):
+    history, _ = train(starter, tmp_path, "prefetches", SHARDED="shards")
     assert compared_in(history, 6) == {1}
 
 

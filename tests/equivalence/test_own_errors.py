@@ -34,6 +34,7 @@ def run(job: TrainJob, kind: str, during: str, settings: str = "") -> tuple[int,
     return job.ended(agent, timeout_s=150), job.output(agent)
 
 
+@pytest.mark.draw(2)
 @pytest.mark.parametrize(
     ("part", "has_kill"),
     [

@@ -60,6 +60,7 @@ def test_kills_change_no_bit_and_lose_no_file(saves, kills, spares, run):
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("kill", ["batch:1:7", "hook:0:13"])
 def test_a_smaller_job_has_the_same_weights_and_does_the_work_of_the_last_rank(kill, run):
     shrunk, output = run(restarts=0, SAVES="all", DIE=kill)

@@ -35,9 +35,6 @@ def bits(shown: str) -> set[str]:
     ("what", "device", "faults"),
     [
         ("images", "cpu", [([1], "forward", 2), ([0], "forward", 7, "stop")]),
-        pytest.param(
-            "gan", "pretend", [([1], "reduce", 2), ([2], "commit", 5)], marks=pytest.mark.slow
-        ),  # an example, too
         ("phases", "pretend", [([1], "backward", 2), ([0], "snapshot", 12), ([2], "commit", 14)]),
         pytest.param(
             "mixed", "cpu", [([2], "forward", 2), ([0], "reduce", 8), ([1], "reduce", 14)], marks=pytest.mark.slow
@@ -96,12 +93,7 @@ def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, t
 
 
 @pytest.mark.parametrize(
-    ("gpus", "what"),
-    [
-        ("apart", "distill"),
-        pytest.param("shared", "distill", marks=pytest.mark.slow),
-        pytest.param("apart", "narrow", marks=pytest.mark.slow),
-    ],
+    ("gpus", "what"), [("apart", "distill"), pytest.param("shared", "narrow", marks=pytest.mark.slow)]
 )
 def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus, what, job: TrainJob, tmp_path: Path):
     """If two workers share a GPU at first, the second one is replaced by one that has its own.

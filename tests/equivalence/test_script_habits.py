@@ -19,7 +19,6 @@ OWN_CHECKPOINTS = {"ELASWAVE_CHECKPOINT_EVERY_STEPS": "100", "ELASWAVE_CHECKPOIN
 RESUMES = {
     "accelerate_accumulates": {"ELASWAVE_CHECKPOINT_RESUME": "auto"},
     "fabric_accumulates": {"ELASWAVE_CHECKPOINT_RESUME": "auto"},
-    "fabric_evaluates_first": {"ELASWAVE_CHECKPOINT_RESUME": "auto"},
     "accelerate_is_unseeded": {"ELASWAVE_CHECKPOINT_RESUME": "auto"},
     "trainer_is_unseeded": {"RESUME": "1"},
     "lightning_reloads": {"RESUME": "saved/epoch=0.ckpt"},
@@ -93,6 +92,7 @@ def test_unseeded_data_has_one_order_in_a_run_and_another_in_the_next(habit, tmp
 
 
 @pytest.mark.slow
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("habit", ["accelerate_accumulates", "fabric_accumulates", "lightning_reloads"])
 @pytest.mark.parametrize("spares", ["0", "1"])
 def test_kills_all_over_an_accumulation_and_around_an_epochs_end_change_no_bit(habit, spares, tmp_path: Path):

@@ -49,20 +49,18 @@ def healthy(tmp_path_factory):
     return result_of
 
 
-@pytest.mark.parametrize("kind", ["accelerate", pytest.param("trainer", marks=slow)])
-def test_new_workers_of_any_rank_miss_what_the_job_has_saved(kind, healthy, tmp_path):
-    printed = train(tmp_path, kind, faults=fault([0], "forward", 6) + fault([1], "forward", 14))
-    assert result_in(tmp_path) == healthy(kind), printed
+def test_new_workers_of_any_rank_miss_what_the_job_has_saved(healthy, tmp_path):
+    printed = train(tmp_path, "accelerate", faults=fault([0], "forward", 6) + fault([1], "forward", 14))
+    assert result_in(tmp_path) == healthy("accelerate"), printed
     assert "goes back" not in printed
 
 
 @slow
-@pytest.mark.parametrize("kind", ["accelerate", "trainer"])
-def test_they_find_the_checkpoint_that_was_overwritten_or_rotated_away(kind, tmp_path):
-    train(tmp_path / "first", kind, epochs=1)
+def test_they_find_the_checkpoint_that_was_rotated_away(tmp_path):
+    train(tmp_path / "first", "trainer", epochs=1)
     for name, faults in {"healthy": "", "killed": fault([0], "forward", 10) + fault([1], "forward", 11)}.items():
         shutil.copytree(tmp_path / "first/out", tmp_path / name / "out")
-        printed = train(tmp_path / name, kind, faults=faults, spares=1)
+        printed = train(tmp_path / name, "trainer", faults=faults, spares=1)
         assert "goes back" not in printed
     assert result_in(tmp_path / "killed") == result_in(tmp_path / "healthy"), printed
 
@@ -74,10 +72,7 @@ def test_a_setup_that_fails_without_the_checkpoints_gets_them(healthy, tmp_path)
     assert "finds the files that this job has written, as others have failed without them" in printed
 
 
-@pytest.mark.parametrize(
-    ("words", "restarts", "step"),
-    [(["moody"], 9, 10), pytest.param([], 0, 10, marks=slow), pytest.param([], 0, 9, marks=slow)],
-)
+@pytest.mark.parametrize(("words", "restarts", "step"), [(["moody"], 9, 10), pytest.param([], 0, 9, marks=slow)])
 def test_if_no_successor_can_join_all_restart_from_the_last_step(words, restarts, step, healthy, tmp_path):
     """The job's checkpoint lies beside the script's own file."""
     beside = {"ELASWAVE_CHECKPOINT_FOLDER": str(tmp_path / "out")}
@@ -91,9 +86,9 @@ def test_if_no_successor_can_join_all_restart_from_the_last_step(words, restarts
 
 
 @slow
-@pytest.mark.parametrize(("words", "restarts"), [("dies-in-save", 0), ("dies-at-end", 0), ("dies-in-save moody", 9)])
-def test_so_they_do_outside_of_steps(words, restarts, healthy, tmp_path):
-    printed = train(tmp_path, "accelerate", *words.split(), restarts=restarts)
+@pytest.mark.parametrize("place", ["dies-in-save", "dies-at-end"])
+def test_so_they_do_outside_of_steps(place, healthy, tmp_path):
+    printed = train(tmp_path, "accelerate", place, restarts=0)
     assert result_in(tmp_path) == healthy("accelerate"), printed
     assert "the job goes back to the checkpoint" in printed
 

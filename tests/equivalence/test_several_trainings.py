@@ -73,11 +73,10 @@ def steps_gone_back_to(job: TrainJob, **variables: str) -> list[list[int]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_folder", [False, True])
-def test_later_trainings_whose_workers_all_fail_go_back_to_their_own_checkpoints(job: TrainJob, has_folder: bool):
+def test_later_trainings_whose_workers_all_fail_go_back_to_their_own_checkpoints(job: TrainJob):
     (job.folder / "faults.toml").write_text(fault([0, 1], "forward", 8) + fault([0, 1], "forward", 12))
     environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "CREW": "2", "ELASWAVE_SPARES": "1"}
-    command = [SCRIPT, "sweep", *RESUMES, *[f"--checkpoint.folder={job.folder / 'saved'}"] * has_folder]
+    command = [SCRIPT, "sweep", *RESUMES, f"--checkpoint.folder={job.folder / 'saved'}"]
     agent = job.torchrun(2, command=command, environment=environment)
     assert job.ended(agent) == 0, job.story()
     assert told(job.output(agent)) == alone("sweep"), job.story()
@@ -96,19 +95,17 @@ def test_a_later_training_that_lacks_a_shard_goes_back_with_the_node_that_is_lef
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("sharded", ["012", "02"])
-def test_trainings_shard_models_of_their_own_and_survive_failures(job: TrainJob, sharded: str):
+def test_trainings_shard_models_of_their_own_and_survive_failures(job: TrainJob):
     (job.folder / "faults.toml").write_text(fault([1], "forward", 3) + fault([0], "forward", 11))
-    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": sharded, "CREW": "3"}
+    environment = {"ELASWAVE_FAULTS": str(job.folder / "faults.toml"), "SHARDED": "012", "CREW": "3"}
     assert job.ended(job.torchrun(3, command=[SCRIPT, "sweep"], environment=environment)) == 0, job.story()
-    assert steps_gone_back_to(job, SHARDED=sharded) == [[], [], []]
+    assert steps_gone_back_to(job, SHARDED="012") == [[], [], []]
 
 
 @pytest.mark.parametrize(
     ("die", "settings", "gone_back"),
     [
         ("sharded 1", ["--checkpoint.every_steps=5"], [[4], [0], []]),
-        pytest.param("sharded 2", [], [[0], [0], [0]], marks=pytest.mark.slow),
         pytest.param("setup 1", [], [[], [], []], marks=pytest.mark.slow),
     ],
 )

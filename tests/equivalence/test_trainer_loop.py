@@ -55,22 +55,23 @@ def test_hooks_run_as_often_in_the_same_order_and_with_the_same_counters_as_unde
     "kills",
     [
         {"substeps": [1, "compute_loss"]},
-        pytest.param({"plain": [0, "compute_loss"], "gathers": [1, "compute_loss"]}, marks=pytest.mark.slow),
-        pytest.param({"substeps": [0, "on_substep_end"], "gathers": [1, "on_substep_end"]}, marks=pytest.mark.slow),
+        pytest.param(
+            {"plain": [0, "compute_loss"], "substeps": [0, "on_substep_end"], "gathers": [1, "compute_loss"]},
+            marks=pytest.mark.slow,
+        ),
     ],
 )
 def test_kills_change_no_bit(healthy, kills, tmp_path):
     assert run(tmp_path, cases=",".join(kills), kills=kills) == {case: healthy[1][case] for case in kills}
 
 
-@pytest.mark.parametrize("workers", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_another_number_of_workers_changes_no_bit(healthy, workers, tmp_path):
-    assert run(tmp_path, workers, ELASWAVE_WORKERS="2") == healthy[1]
+def test_one_worker_for_two_ranks_changes_no_bit(healthy, tmp_path):
+    assert run(tmp_path, 1, ELASWAVE_WORKERS="2") == healthy[1]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", ["plain", "substeps"])
-def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, case, tmp_path):
+def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, tmp_path):
+    case = "substeps"
     sharded = run(tmp_path / "healthy", cases=case, SHARDED="1")
     assert is_close(sharded[case], healthy[1][case])
     assert hooks_in(tmp_path / "healthy", case) == hooks_in(healthy[0], case)

@@ -12,7 +12,6 @@ from elaswave.run.monitor.steps import ledger
 
 VICTIMS_SHARE = 1 / 4
 """Of a step, that each of four equal workers does."""
-"""Forward, backward for inputs, backward for weights."""
 MICRO_BATCHES = 8
 UNDER_WAY = 2
 """Micro-batches' worth of work that a pipeline of two stages may have done and not yet added up."""
@@ -30,6 +29,7 @@ def share(starter: Starter, folder: Path, reference: dict[int, str], faults: str
     return one.recomputed_share
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("phase", "nth"),
     [
@@ -45,6 +45,7 @@ def test_of_equal_workers_only_the_victims_share_is_computed_again(
     assert found == pytest.approx(VICTIMS_SHARE)
 
 
+@pytest.mark.draw(1)
 @pytest.mark.parametrize("schedule", every_second(["1f1b", "gpipe", "1f1b-split"]))
 @pytest.mark.parametrize(("place", "victim"), every_second([("backward", 4), ("reduce", 1)], [0, 1]))
 def test_in_a_pipeline_its_neighbours_fill_it_again(

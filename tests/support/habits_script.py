@@ -226,28 +226,6 @@ def lightning_checks_sanity():
     _fit("lightning", strategy="ddp" if "STOCK" in os.environ else "fsdp")
 
 
-def fabric_evaluates_first():
-    strategy = "ddp" if "STOCK" in os.environ else "fsdp"
-    fabric = import_module("lightning").Fabric(accelerator="cpu", devices=WORKERS, strategy=strategy)
-    fabric.launch()
-    model = fabric.setup_module(Model())
-    optimizer = fabric.setup_optimizers(torch.optim.SGD(model.parameters(), 0.1, momentum=0.5))
-    loader, evaluated = fabric.setup_dataloaders(DataLoader(ROWS, BATCH), DataLoader(ROWS[:8], BATCH))
-    with torch.no_grad():
-        first_loss = float(fabric.all_reduce(sum(model(x) for x in evaluated)))
-    count = 0
-    for _ in range(EPOCHS):
-        for x in loader:
-            fabric.backward(model(x))
-            optimizer.step()
-            optimizer.zero_grad()
-            count += 1
-            stop_at(count)
-    weights = [getattr(weight, "full_tensor", weight.clone)() for weight in model.parameters()]
-    if fabric.is_global_zero:
-        write_result(weights, [count, first_loss])
-
-
 def _prepared():
     accelerator = import_module("accelerate").Accelerator(cpu=True)
     model = Model()

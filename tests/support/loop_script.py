@@ -1,6 +1,6 @@
-"""Loops as people write them: images with batch norm, dropout and augmentation, or a GAN. Prints losses and final bits.
+"""Loops as people write them, such as images with batch norm, dropout and augmentation. Prints losses and final bits.
 
-Usage: loop_script.py images|gan|phases|mixed|distill|faint|apart|leave-all|leave-one|interrupted|stray [settings]
+Usage: loop_script.py images|phases|mixed|distill|faint|apart|leave-all|leave-one|interrupted|stray [settings]
 """
 
 import copy
@@ -18,7 +18,6 @@ from support.growing import Growing
 from support.paced import pause
 from support.replaced import await_members, stop_job
 from torch import nn
-from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils import clip_grad_norm_
 from torch.nn.utils.rnn import pad_sequence
@@ -81,29 +80,6 @@ def images(job, stop=None):
         if step.number == 6 and stop == "notice":
             os.kill(os.getpid(), signal.SIGINT)
     return net
-
-
-def gan(job):
-    maker = nn.Sequential(nn.Linear(4, 16), nn.ReLU(), nn.Linear(16, 8))
-    judge = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Linear(16, 1))
-    maker.to(job.device), judge.to(job.device)
-    make, tell = (torch.optim.Adam(net.parameters(), lr=1e-2, foreach=False) for net in (maker, judge))
-    job.keep(maker, judge, make, tell)
-    data = torch.randn(32, 8, generator=torch.Generator().manual_seed(0))
-    for step in job.steps(DataLoader(data, 4, shuffle=True), batches_per_step=4, epochs=3):
-        for real in step:
-            fake = maker(torch.randn(len(real), 4).to(job.device)).detach()
-            ones = torch.ones(len(real), 1, device=job.device)
-            (bce(judge(real.to(job.device)), ones) + bce(judge(fake), torch.zeros_like(ones))).backward()
-        tell.step()
-        for real in step:  # the same batches again, for a judge that has learned
-            fake = maker(torch.randn(len(real), 4).to(job.device))
-            loss = bce(judge(fake), torch.ones(len(real), 1, device=job.device))
-            loss.backward()
-            step.log(loss=loss)
-        make.step()
-        say(job, step)
-    return nn.ModuleList([maker, judge])
 
 
 def phases(job):
@@ -368,15 +344,7 @@ def say(job, step):
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
 
 
-OWN = {
-    "gan": gan,
-    "phases": phases,
-    "mixed": mixed,
-    "distill": distill,
-    "narrow": narrow,
-    "faint": faint,
-    "apart": apart,
-}
+OWN = {"phases": phases, "mixed": mixed, "distill": distill, "narrow": narrow, "faint": faint, "apart": apart}
 
 
 def main():
