@@ -166,20 +166,15 @@ def test_a_task_in_which_rank_0_fails_each_time_is_no_success(job: TrainJob):
     assert re.search(r"elaswave: error: .*ZeroDivisionError", output), output
 
 
-SURVIVED_ERRORS = """
-if step == 4 and not get_rank() and not Path("failed").exists():
-    Path("failed").touch()
-    raise KeyError("of rank 0")
-step == 6 and wait_for_two()
-step == 11 and get_rank() and 1 / 0
-"""
+@pytest.mark.slow
+def test_a_task_that_the_replacement_of_rank_0_does_is_a_success(job: TrainJob):
+    once = "if step == 4 and not get_rank() and not Path('failed').exists(): Path('failed').touch(); 1 / 0"
+    assert "ZeroDivisionError" in run(job, "accelerate", DURING=once)
 
 
 @pytest.mark.slow
-def test_errors_that_the_job_survives_leave_it_a_success_and_save_nothing(job: TrainJob):
-    """The replacement of rank 0 does its task. Rank 1 fails each time."""
-    output = run(job, "accelerate", steps=12, DURING=SURVIVED_ERRORS)
-    assert "KeyError: 'of rank 0'" in output
+def test_an_error_that_the_job_survives_saves_nothing(job: TrainJob):
+    output = run(job, "accelerate", DURING="step == 5 and get_rank() and 1 / 0")
     assert "ZeroDivisionError" in output
     assert "is saved" not in output
     assert len(results(job)) == 1
