@@ -1,6 +1,7 @@
 """Whatever an unedited script does around its training, that is not thrown away, and status 0 is true."""
 
 import re
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -146,17 +147,19 @@ LATE_ENDS = {
 @pytest.mark.parametrize("case", only("accelerate", of=LATE_ENDS))
 def test_a_late_refusal_or_error_saves_the_state_and_says_how_to_continue(case, job: TrainJob):
     kind, resume = case.split()[0], {}
+    launcher = warm.TORCHRUN if kind == "accelerate" else warm.TORCHRUN_FRAMEWORKS
+    train = partial(run, job, kind, steps=12, launcher=launcher)
     for saved, code in LATE_ENDS[case].items():
         restarts = 0 if "SAVING" in code else 100  # each successor of the main worker would fail there, too
-        output = run(job, kind, steps=12, status=1, restarts=restarts, **code, **resume)
+        output = train(status=1, restarts=restarts, **code, **resume)
         assert FALLS_BACK not in output
         settings = re.findall(rf"step {saved} is saved.*continue with: .*(--checkpoint.resume=[^\s']+)", output)
         assert len({*settings}) == 1, output
         if "1 / 0" in str(code):
             assert ("ZeroDivisionError" in output, len(settings)) == (True, 1), output
         resume = {"ELASWAVE_SETTINGS": settings[0]}
-    run(job, kind, steps=12, **resume)
-    run(job, kind, steps=12)
+    train(**resume)
+    train()
     continued, undisturbed = results(job)
     assert continued == undisturbed
 
