@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.collectives import kill_one
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -105,7 +104,9 @@ def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus, what,
     agent = job.torchrun(3, command=[SCRIPT, what, "--training.device=pretend"], environment=environment)
     if gpus == "shared":
         job.wait("step_committed", step=5)
-        kill_one(job)
+        (tmp_path / "now.toml").write_text(fault([1], "reduce", 1))
+        assert inject.run([str(tmp_path / "now.toml"), "--run", str(job.run_folder)]) == 0
+        job.wait("fault")
         assert not [event for event in job.events if "collectives" in event]
         assert {"share a GPU" in event["message"] for event in job.events if event["kind"] == "error"} == {True}
     job.wait("step_committed", collectives="nccl")

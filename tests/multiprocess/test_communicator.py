@@ -141,6 +141,33 @@ def test_blocked_operation_is_freed_and_redone(operation: str, transport: str) -
         assert [ranks.result(rank) for rank in range(3)] == ["ok"] * 3
 
 
+def test_who_reads_the_memory_of_a_member_that_has_died_waits_for_the_next_view() -> None:
+    """Rank 1 is killed after it has told its addresses. Rank 0 reads only then, and before a view has reached it."""
+    death, told = os.pipe()
+
+    def read_the_other(me: Rank) -> None:
+        weights = torch.ones(100)
+        with me.enter().exposing([weights]) as exposed:
+            exposed.meet()
+            me.tell(ready=True)
+            os.read(death, 1)
+            address, _ = exposed.tables[1][0]
+            exposed.copy(1, [(address, weights.data_ptr(), weights.nbytes)])
+
+    def body(me: Rank) -> str:
+        with pytest.raises(PeerLost):
+            read_the_other(me)
+        return "ok"
+
+    with open(death), open(told, "wb", buffering=0) as tell, start(2, body) as ranks:
+        ranks.view(range(2))
+        assert [ranks.read(rank) for rank in range(2)] == [{"ready": True}] * 2
+        ranks.kill(1)
+        ranks.view([0])
+        tell.write(b"!")
+        assert ranks.result(0) == "ok"
+
+
 @pytest.mark.parametrize("before", [False, True])
 def test_who_waits_for_a_member_that_has_gone_on_follows_it(before: bool) -> None:
     """Rank 1 knows of a view that interrupts nobody. Rank 0 enters it, and waits there until all have come."""

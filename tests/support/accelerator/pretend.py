@@ -109,11 +109,6 @@ def limit_memory(num_bytes: int) -> None:
     _device.tell(limit=num_bytes)
 
 
-def delay_events(times: int) -> None:
-    """Have an event say so many times that it has not happened yet, to who only asks; to who waits it has."""
-    _device.tell(looks=times)
-
-
 def hang(*, hangs: bool = True) -> None:
     """Have nothing end any more that the device does: whoever waits for it waits until it does not hang."""
     _device.tell(trouble=int(hangs))
