@@ -8,6 +8,7 @@ from torch import nn
 
 trainer_state = Lazy("elaswave.integrations.trainer.progress")
 callbacks = Lazy("transformers.trainer_callback")
+transformers = Lazy("transformers")
 
 
 def trainer() -> SimpleNamespace:
@@ -32,3 +33,15 @@ def test_a_new_main_worker_also_opens_the_progress_bar_of_a_library():
 
     assert _is_built_in(type("OfLibrary", (callbacks.ProgressCallback,), {})())
     assert not _is_built_in(type("OfScript", (callbacks.TrainerCallback, callbacks.ExportableState), {})())
+
+
+def test_a_successor_gets_the_norm_and_the_rate_of_the_step_that_it_has_only_replayed(tmp_path):
+    def progress():
+        arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, report_to=[])
+        return trainer_state.Progress(transformers.Trainer(nn.Linear(2, 2), arguments))
+
+    survivor, successor = progress(), progress()
+    survivor.last_update = torch.tensor(1.5), 0.25
+    successor.last_update = torch.tensor(0.0), 0.25
+    successor.load_state_dict(survivor.state_dict())
+    assert [*successor.last_update] == [1.5, 0.25]
