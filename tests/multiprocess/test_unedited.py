@@ -193,7 +193,7 @@ def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(jo
     [
         ({"first": NOT_FORKED}, "starts as an elastic job"),
         ({"rate": "1 / os.getpid()"}, AGAIN),
-        ({"before": "__import__('accelerate').PartialState(cpu=True)"}, AGAIN),
+        ({"before": "__import__('accelerate').PartialState(cpu=True)"}, "starts as an elastic job"),
     ],
     ids=["arguments first", "workers differ", "has a process group"],
 )
