@@ -4,7 +4,6 @@ import ast
 import re
 import subprocess
 import sys
-import warnings
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -19,8 +18,6 @@ FRONT_DOORS = [
     for name in ("", "config", "launch/write_sandbox", "integrations/accelerate", "integrations/lightning")
 ]
 """Packages whose `__init__` names what others may use; all but the first import it, for nobody needs half of them."""
-LONG_FILE_LINES = 500
-LONG_FUNCTION_LINES = 60
 CLOCK_READERS = {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"}
 TORCH_FREE = [
     "elaswave.cli.main",
@@ -209,24 +206,6 @@ def test_the_tests_have_no_packages_and_no_two_files_of_one_name():
     assert sorted(names) == sorted(set(names))
 
 
-def test_long_files_and_functions_are_pointed_out():
-    """Only points them out: sometimes long is right."""
-    long: list[str] = []
-    for path in MODULES:
-        lines = len(path.read_text(encoding="utf-8").splitlines())
-        if lines > LONG_FILE_LINES:
-            long.append(f"{name_of(path)}: {lines} lines")
-        for node in ast.walk(parse(path)):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                size = (node.end_lineno or node.lineno) - node.lineno + 1
-                if size > LONG_FUNCTION_LINES:
-                    long.append(f"{name_of(path)}:{node.lineno} {node.name}: {size} lines")
-    with warnings.catch_warnings():
-        warnings.simplefilter("always")
-        for line in long:
-            warnings.warn(f"long: {line}", stacklevel=1)
-
-
 def test_every_package_has_a_line_in_the_architecture_page():
     table = (ROOT / "docs/architecture.md").read_text()
     listed = {name for cell in re.findall(r"^\| (`.*?`) \|", table, re.M) for name in _expanded(cell)}
@@ -242,11 +221,12 @@ def _expanded(cell: str) -> Iterator[str]:
         yield from (before + part + after for part in inner.split(",")) if rest else (name,)
 
 
-def test_every_test_that_the_list_of_promises_names_is_there():
+def test_ci_has_every_test_that_the_list_of_promises_names():
     named = re.findall(r"`([\w/]+\.py)::(\w+)`", (ROOT / "tests/README.md").read_text())
     assert len(named) > 10
-    missing = [f"{path}::{test}" for path, test in named if f"def {test}(" not in (ROOT / "tests" / path).read_text()]
-    assert missing == []
+    for path, name in named:
+        (test,) = [node for node in parse(ROOT / "tests" / path).body if getattr(node, "name", "") == name]
+        assert not {"slow", "pytest.mark.slow"} & {*map(ast.unparse, test.decorator_list)}, name
 
 
 def test_no_helper_hides_a_module_of_python() -> None:

@@ -105,6 +105,7 @@ def test_it_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(framewor
     assert resumed["again"]["weights"] == ours["0"]["weights"]
 
 
+@pytest.mark.slow
 def test_a_kill_between_two_collectives_of_an_evaluation_changes_no_bit(tmp_path: Path):
     case = cases_of(seed=3, workers=3)[0] | {"own_loss": True}
     wounded = train(tmp_path / "dying", "trainer", 3, {"0": case | {"dies": True}}, "dying")

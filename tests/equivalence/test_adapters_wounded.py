@@ -47,6 +47,7 @@ def base(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "base.safetensors"
 
 
+@pytest.mark.slow
 def test_measuring_leaves_weights_where_they_are(base: Path) -> None:
     with safe_open(base, "pt") as measured, safe_open(base.with_name("trained.safetensors"), "pt") as trained:
         for name in trained.keys():  # noqa: SIM118
@@ -60,6 +61,7 @@ def test_adapters_resume(starter: Starter, folder: Path, base: Path) -> None:
     check_resume(starter, folder, small("lora", base=str(base)), 4)
 
 
+@pytest.mark.slow
 def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, base: Path) -> None:
     config = small("lora", base=str(base))
     with MiniJob(starter, folder / "alone", config=config, workers=1) as job:

@@ -8,7 +8,6 @@ import pytest
 import torch
 from support import warm
 from support.agents import COLD
-from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.links import tree
@@ -90,6 +89,7 @@ def test_a_script_saves_by_a_rank_from_the_environment_although_rank_0_is_killed
     assert saved[0] == saved[1]
 
 
+@pytest.mark.slow
 def test_further_accelerators_share_the_job_before_and_after_a_training(job: TrainJob):
     further = "Accelerator(cpu=True).end_training(); Accelerator(cpu=True)"
     after = further + MEET.format("after") + "dist.destroy_process_group()"
@@ -117,7 +117,8 @@ def test_a_replacement_gets_the_rank_that_the_failed_worker_had_stored(kind, vic
     assert len(results(job)) == 1
 
 
-@pytest.mark.parametrize("code", [{"AFTER": REFUSED}, slow({"BEFORE": "samples.add_(dist.get_rank())"})])
+@pytest.mark.slow
+@pytest.mark.parametrize("code", [{"AFTER": REFUSED}, {"BEFORE": "samples.add_(dist.get_rank())"}])
 def test_a_script_that_falls_back_early_runs_to_its_last_line(code, job: TrainJob):
     assert FALLS_BACK in run(job, "accelerate", steps=2, **code)
     assert len(results(job)) == 1
@@ -144,7 +145,8 @@ LATE_ENDS = {
 """The step that a job saves, and the code that ends it. Each job resumes from the one before."""
 
 
-@pytest.mark.parametrize("case", only("accelerate", of=LATE_ENDS))
+@pytest.mark.slow
+@pytest.mark.parametrize("case", LATE_ENDS)
 def test_a_late_refusal_or_error_saves_the_state_and_says_how_to_continue(case, job: TrainJob):
     kind, resume = case.split()[0], {}
     launcher = warm.TORCHRUN if kind == "accelerate" else warm.TORCHRUN_FRAMEWORKS
@@ -164,6 +166,7 @@ def test_a_late_refusal_or_error_saves_the_state_and_says_how_to_continue(case, 
     assert continued == undisturbed
 
 
+@pytest.mark.slow
 def test_a_task_in_which_rank_0_fails_each_time_is_no_success(job: TrainJob):
     output = run(job, "accelerate", status=1, DURING="step == 4 and not get_rank() and 1 / 0")
     assert re.search(r"elaswave: error: .*ZeroDivisionError", output), output
@@ -189,7 +192,8 @@ def test_a_refusal_after_zero_2_saves_the_weights(job: TrainJob):
     assert torch.load(Path(job.folder, path))[0]["weight"].shape == (2, 4)
 
 
-@pytest.mark.parametrize(("end", "status"), [("die_once()", 1), slow("os.kill(os.getppid(), 15); wait_for(bool)", 143)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("end", "status"), [("die_once()", 1), ("os.kill(os.getppid(), 15); wait_for(bool)", 143)])
 def test_a_main_worker_that_ends_in_its_last_save_fails_the_job(end, status, job: TrainJob):
     """The script has stored its rank, so the other worker doesn't wait."""
     before = STORES_RANK + "; Path(f'pid{get_rank()}').write_text(str(os.getpid()))"
@@ -198,6 +202,7 @@ def test_a_main_worker_that_ends_in_its_last_save_fails_the_job(end, status, job
     assert not (job.folder / "result").exists()
 
 
+@pytest.mark.slow
 def test_a_script_that_runs_out_of_device_memory_in_its_first_steps_falls_back(job: TrainJob):
     during = "if step == 2 and 'elaswave.integrations.interface.launched' in sys.modules: raise torch.OutOfMemoryError"
     output = run(job, "accelerate", DURING=during)
@@ -219,6 +224,7 @@ dist.barrier()
 """
 
 
+@pytest.mark.slow
 def test_no_worker_of_a_large_job_needs_links_to_all_others(job: TrainJob):
     """The main worker has a task in each step, and is killed in that after the training."""
     size = tree.FULL_MESH_MAX + 8

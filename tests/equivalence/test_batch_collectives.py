@@ -27,7 +27,7 @@ KINDS = (
     ("accelerate", "zero2"),
     ("accelerate", ""),
 )
-CI_SEEDS = (0, 1, 2)
+QUICK_SEEDS = (0, 1, 2)
 TIMEOUT_S = 150
 
 
@@ -75,10 +75,11 @@ def run(case: dict, folder: Path, workers: int = 0, **variables: str) -> dict:
 def seeds():
     for seed in range(4 * len(KINDS)):
         name = "-".join(filter(None, [*KINDS[seed % len(KINDS)], f"seed{seed:02}"]))
-        yield pytest.param(seed, id=name, marks=[pytest.mark.slow] * (seed not in CI_SEEDS))
+        yield pytest.param(seed, id=name)
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["trainer-seed00", "lightning-seed01", "accelerate-fsdp-seed02"])
 @pytest.mark.timeout(4 * TIMEOUT_S)
 @pytest.mark.parametrize("seed", seeds())
 def test_they_give_what_torchrun_gives_and_neither_a_kill_nor_fewer_workers_change_a_bit(seed, tmp_path):
@@ -89,9 +90,9 @@ def test_they_give_what_torchrun_gives_and_neither_a_kill_nor_fewer_workers_chan
         stock = run(case, tmp_path / "stock")
         assert killed["rows"] == stock["rows"]
         assert is_close(killed["losses"], stock["losses"]), f"{case}\n{killed}\n{stock}"
-    if case["framework"] == "accelerate" or seed not in CI_SEEDS:
+    if case["framework"] == "accelerate" or seed not in QUICK_SEEDS:
         assert run(case, tmp_path / "healthy") == killed, case
-    if case["framework"] == "trainer" or (case["framework"] == "accelerate" and seed not in CI_SEEDS):
+    if case["framework"] == "trainer" or (case["framework"] == "accelerate" and seed not in QUICK_SEEDS):
         fewer = case["workers"] - 1
         assert run(case, tmp_path / "fewer", fewer, ELASWAVE_WORKERS=str(case["workers"])) == killed, case
 

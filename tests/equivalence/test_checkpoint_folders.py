@@ -31,6 +31,7 @@ def saved(tmp_path: Path) -> dict[int, str]:
     return {folders.step_of(path): folders.run_of(path) for path in folders.list_checkpoints(tmp_path / "saved")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["sharded", "pipeline"])
 def test_a_checkpoint_whose_writer_is_killed_is_reported_and_the_next_step_is_saved(starter, tmp_path: Path, engine):
     words = "--checkpoint.every_steps=4", "--checkpoint.keep=9"
@@ -72,16 +73,17 @@ def slow(*values: object):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-@pytest.mark.draw(1, each="engine")
+@pytest.mark.slow
+@pytest.mark.draw(1, each="engine", always=["sharded-mountpoint"])
 @pytest.mark.parametrize(
     ("engine", "file_system"),
     [
         ("sharded", "mountpoint"),
         ("pipeline", "disk"),
-        *(slow(engine, name) for engine in ("loop", "sharded", "pipeline") for name in ("gcsfuse", "rclone")),
-        slow("loop", "mountpoint"),
-        slow("pipeline", "mountpoint"),
-        slow("sharded", "disk"),
+        *((engine, name) for engine in ("loop", "sharded", "pipeline") for name in ("gcsfuse", "rclone")),
+        ("loop", "mountpoint"),
+        ("pipeline", "mountpoint"),
+        ("sharded", "disk"),
     ],
 )
 def test_workers_complete_checkpoints_that_no_listing_shows(starter, tmp_path: Path, engine: str, file_system: str):

@@ -44,6 +44,7 @@ def test_any_number_of_workers_goes_on_with_the_same_bits(
         assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > 2}
 
 
+@pytest.mark.slow
 def test_kills_between_writing_and_after_resuming(starter: Starter, tmp_path: Path, reference: dict[int, str]):
     settings = ("--snapshot.mode=gradient", "--parallelism.zero_layout=contiguous")
     kills = fault([1], "snapshot", 2) + fault([0, 2], "forward", 4)
@@ -81,6 +82,7 @@ def test_every_grid_goes_on_from_another(starter: Starter, tmp_path: Path):
         resume = [f"--checkpoint.resume={folder / folders.SUBFOLDER / f'step-{at + STEPS:08d}'}"]
 
 
+@pytest.mark.slow
 def test_parameters_of_a_pipeline_are_exported_under_their_names(
     starter: Starter, tmp_path: Path, reference: dict[int, str]
 ):
@@ -97,6 +99,7 @@ def test_parameters_of_a_pipeline_are_exported_under_their_names(
     assert all(torch.equal(found[name], alone[name]) for name in alone)
 
 
+@pytest.mark.slow
 def test_only_the_newest_are_kept(starter: Starter, folder: Path):
     with MiniJob(starter, folder, overrides=["--checkpoint.every_steps=1", "--checkpoint.keep=2"], workers=2) as job:
         history = job.wait()
@@ -115,6 +118,7 @@ def written(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folders.resolve(str(folder))
 
 
+@pytest.mark.slow
 def test_torch_reads_what_is_written(written: Path, tmp_path: Path):
     told = read_manifest(written)
     format_utils.dcp_to_torch_save(written, tmp_path / "all.pt")
@@ -124,6 +128,7 @@ def test_torch_reads_what_is_written(written: Path, tmp_path: Path):
         assert state[f"optim.{name}.exp_avg"].count_nonzero() > 0
 
 
+@pytest.mark.slow
 def test_state_that_is_gone_names_the_checkpoint_to_go_on_from(starter: Starter, folder: Path, tmp_path: Path):
     overrides = ["--snapshot.copies=0", "--checkpoint.every_steps=3"]
     with MiniJob(starter, folder, steps=1000, overrides=overrides, replace=False) as job:
@@ -164,6 +169,7 @@ def _other_model(folder: Path) -> None:
     (folder / MANIFEST_FILE).write_text(json.dumps(values))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("harm", "told"),
     [(_damage_tensor, "checkpoint"), (_lose_a_file, "cannot be read"), (_other_model, "model.width = 64")],
@@ -181,6 +187,7 @@ def test_a_damaged_checkpoint_is_refused_by_name(starter: Starter, written: Path
         assert str(start) in job.log()
 
 
+@pytest.mark.slow
 def test_a_job_keeps_its_checkpoints_at_a_url_and_goes_on_from_there(starter: Starter, tmp_path: Path):
     with MiniJob(starter, tmp_path / "whole", overrides=CONSTANT, workers=1) as job:
         whole = digests(job.wait())

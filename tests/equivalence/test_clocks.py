@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from support.training import TINY, MiniJob, Starter, digests, fault, wait_until
 
 from elaswave.run.event_fields import ClocksApplied
@@ -42,6 +43,7 @@ def rounds(history: History) -> list[dict[int, ClocksApplied]]:
     return [{c.rank: c for c in history.clocks if c.epoch == lost and c.step == step} for step in steps]
 
 
+@pytest.mark.slow
 def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     history = wounded(starter, folder)
     assert digests(history) == reference
@@ -58,6 +60,7 @@ def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, referenc
     assert [commit.step_nominal_s > commit.step_s for commit in last] == [True] * 3
 
 
+@pytest.mark.slow
 def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     history = wounded(starter, folder, "--dvfs.simulated_caps", "0:1040,3:0")
     assert digests(history) == reference
@@ -69,6 +72,7 @@ def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, refere
     assert len({clock.reason for clock in last.values()}) == 1
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_killed_leaves_its_clock_as_it_was(tmp_path: Path) -> None:
     limits = []
     for core in range(os.cpu_count() or 1):

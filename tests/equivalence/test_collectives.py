@@ -24,6 +24,7 @@ assert told == ["go"]
 SKIPS = "not summed(loss.detach()).isfinite()"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["trainer", "accelerate"])
 def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, job: TrainJob):
     during = f"step == 3 and exec({SERVED!r}, globals(), locals())" if kind == "trainer" else SERVED
@@ -42,20 +43,21 @@ OWN_PARALLELISM = {
     "a collective in a collator": "import functools; "
     "globals().update(DataLoader=functools.partial(DataLoader, collate_fn=lambda rows: summed(torch.stack(rows))))",
 }
-IN_CI = ("DDP", "ZeroRedundancyOptimizer", "DistributedSampler", "a collective in a collator")
 
 
-@pytest.mark.parametrize("name", only(*IN_CI, of=OWN_PARALLELISM))
+@pytest.mark.parametrize("name", only("ZeroRedundancyOptimizer", of=OWN_PARALLELISM))
 def test_a_script_that_needs_a_group_of_processes_falls_back(name, job: TrainJob):
     assert FALLS_BACK in run(job, "accelerate", BEFORE=OWN_PARALLELISM[name])
     assert len(results(job)) == 1
 
 
+@pytest.mark.slow
 def test_a_subgroup_beside_which_a_rank_has_none_falls_back(job: TrainJob):
     output = run(job, "accelerate", workers=3, BEFORE="dist.new_group([0, 1])")
     assert re.search(rf"no group of their own.*{FALLS_BACK}", output), output
 
 
+@pytest.mark.slow
 def test_a_sampler_that_asks_for_its_rank_stays_elastic_and_the_next_main_worker_has_rank_0(job: TrainJob):
     sampler = "torch.utils.data.SequentialSampler.__iter__ = lambda _: iter(range(*part_of(len(samples))))"
     part = "globals().update(part_of=lambda rows: (get_rank(), rows, 2) if dist.is_initialized() else (rows,))"
@@ -66,6 +68,7 @@ def test_a_sampler_that_asks_for_its_rank_stays_elastic_and_the_next_main_worker
     assert wounded == plain
 
 
+@pytest.mark.slow
 def test_all_workers_skip_a_step_in_which_one_loss_is_not_finite(job: TrainJob):
     after = "assert model.weight.isfinite().all(); assert framework._optimizers[0].state[model.weight]['step'] == 5"
     code = {"BEFORE": "samples[7] = torch.nan", "SKIPS": SKIPS, "AFTER": after}

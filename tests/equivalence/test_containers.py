@@ -3,6 +3,7 @@
 import os
 import signal
 
+import pytest
 from support import recipes
 from support.pods import Names
 from support.torchrun_job import TrainJob
@@ -26,6 +27,7 @@ def becomes_of(status: int) -> str:
     return "another pod" if is_ignored else "a failure, and another pod"
 
 
+@pytest.mark.slow
 def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
     """One is evicted and started on another machine, one is killed for its memory."""
     jobset = recipes.read("launch/kubernetes/jobset.yaml")
@@ -64,6 +66,7 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     job.finish(unharmed, [143, -signal.SIGKILL, 0, 0, 0])
 
 
+@pytest.mark.slow
 def test_a_compose_job_goes_on_after_stop_and_up(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
     """One of its hosts is enough; the names of the others have no address."""
     host = recipes.compose("host1", NODES="1:64", TRAIN=" ".join(job.command()))

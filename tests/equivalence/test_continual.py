@@ -22,8 +22,6 @@ pytestmark = needs("transformers", "transformers")
 RESULT = re.compile(r"weights \w+ springs .*")
 TRAINERS = ("trainer", "fsdp", "zero2")
 KINDS = ("loop", "copies", "sharded", *TRAINERS)
-USUAL = {("copies", "binary"), ("sharded", "classp"), ("sharded", "frozen"), ("fsdp", "frozen")}
-"""In every run of the tests; `test_payloads_wounded.py` has pipelines there."""
 
 Alone = Callable[[str, str], str]
 
@@ -67,27 +65,25 @@ def alone(warm: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
     return result_of
 
 
-def cases(*pairs: tuple[str, str]) -> list[object]:
-    return [pytest.param(*pair, marks=[] if pair in USUAL else [pytest.mark.slow]) for pair in pairs]
-
-
-@pytest.mark.draw(3)
+@pytest.mark.slow
+@pytest.mark.draw(3, always=["copies-binary", "sharded-classp"])
 @pytest.mark.parametrize(
     ("kind", "method"),
-    cases(
+    [
         *product([*KINDS, "pipeline"], ["classp", "elastic_sgd", "binary"]),
         *product(["copies", "sharded", "fsdp"], ["adagrad", "averaging", "by_column"]),
         ("pipeline", "adagrad"),
         ("zero2", "by_column"),
-    ),
+    ],
 )
 def test_an_optimizer_keeps_its_memory_through_kills_at_the_ends_of_tasks(warm, alone: Alone, tmp_path, kind, method):
     faults = fault([1], "backward", TASK_STEPS) + fault([0], "commit", 2 * TASK_STEPS)
     assert run(warm, tmp_path, [kind, method], 3, faults) == {alone(kind, method)}
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(("kind", "method"), cases(*product(KINDS, MEASURING)))
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["sharded-frozen", "fsdp-frozen"])
+@pytest.mark.parametrize(("kind", "method"), [*product(KINDS, MEASURING)])
 def test_ewc_survives_kills_before_within_and_at_the_end_of_a_measurement(warm, alone: Alone, tmp_path, kind, method):
     if kind in TRAINERS:  # these measure first, and die twice by themselves
         faults = fault([1], "backward", 2) + fault([0], "commit", MEASURED_STEPS)

@@ -36,6 +36,7 @@ def test_a_job_does_as_much_as_the_record_says(warm: Starter, folder: Path, case
     assert not found, "\n".join([*map(str, found), advice])
 
 
+@pytest.mark.slow
 @needs("transformers", "transformers")
 def test_a_trainer_that_lacks_one_of_eight_ranks_shares_out_its_single_batches(tmp_path: Path) -> None:
     run(tmp_path, 7, "substeps", ELASWAVE_WORKERS="8", ACCUMULATION="8")
@@ -44,13 +45,9 @@ def test_a_trainer_that_lacks_one_of_eight_ranks_shares_out_its_single_batches(t
     assert {hooks["on_substep_end"] for hooks in in_step_5} == {7}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "case",
-    [
-        "loop",
-        *(pytest.param(case, marks=pytest.mark.slow) for case in ["sharded", "pipeline", *MIGRATIONS]),
-        pytest.param("deepspeed", marks=[pytest.mark.slow, NEEDS_DEEPSPEED]),
-    ],
+    "case", ["loop", "sharded", "pipeline", *MIGRATIONS, pytest.param("deepspeed", marks=NEEDS_DEEPSPEED)]
 )
 def test_one_added_barrier_fails_the_gate_in_every_window(warm: Starter, folder: Path, case: str) -> None:
     found = counts.differences_from_record(case, counts.count(warm, folder, case, "barriers"))

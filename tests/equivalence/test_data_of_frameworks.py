@@ -16,9 +16,8 @@ def warm() -> Iterator[Starter]:
     process.close()
 
 
-@pytest.mark.parametrize(
-    "what", ["trainer", *(pytest.param(what, marks=pytest.mark.slow) for what in ("stream", "accelerate"))]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("what", ["trainer", "stream", "accelerate"])
 def test_replacements_train_the_batches_of_one_process(what: str, warm: Starter, tmp_path: Path):
     def on(workers: int) -> dict[str, object]:
         script = [SCRIPT, what, str(workers), str(tmp_path / f"out-{workers}")]

@@ -18,6 +18,7 @@ def warm() -> Iterator[Starter]:
     process.close()
 
 
+@pytest.mark.slow
 def test_loops_over_tables_and_streams_that_lose_workers_have_the_bits_of_one_process(warm: Starter, tmp_path: Path):
     with MiniJob(warm, tmp_path / "one", **on(1)) as job:
         reference, expected = digests(job.wait()), bits(job)

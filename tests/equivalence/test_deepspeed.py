@@ -137,6 +137,7 @@ def test_kills_hangs_leaves_and_joins(warm: Starter, folder: Path, expected: dic
         assert len(told) == 1, "whoever takes the place of rank 0 begins no new run"
 
 
+@pytest.mark.slow
 def test_a_worker_that_hangs_is_found(warm: Starter, folder: Path, expected: dict[int, float]) -> None:
     """Others wait for it longer than steps take, while its heartbeats go on."""
     faults = fault([1], "forward", 8, "hold")
@@ -147,6 +148,7 @@ def test_a_worker_that_hangs_is_found(warm: Starter, folder: Path, expected: dic
     assert "it hangs" in death.evidence
 
 
+@pytest.mark.slow
 def test_a_replacement_is_waited_for_when_it_is_known_how_soon_it_comes(
     warm: Starter, folder: Path, expected: dict[int, float]
 ) -> None:
@@ -228,6 +230,7 @@ def test_the_script_of_the_page_runs(warm: Starter, tmp_path: Path) -> None:
     assert "step 20/" in complete(warm, tmp_path / "log", str(tmp_path / "script.py"))
 
 
+@pytest.mark.slow
 def test_universal_checkpoints_are_read_by_both(
     warm: Starter, folder: Path, healthy: Path, expected: dict[int, float], tmp_path: Path
 ) -> None:

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+import pytest
 import torch
 from support.torchrun_job import TrainJob
 from support.training import MiniJob, Starter, digests, fault
@@ -27,6 +28,7 @@ def forget(folder: Path) -> None:
         torch.save(state, folder / "kept.pt")
 
 
+@pytest.mark.slow
 def test_layers_go_on_as_they_have_begun(starter: Starter, tmp_path: Path):
     found = {}
     for how in ("keep", "flush"):
@@ -43,6 +45,7 @@ def test_layers_go_on_as_they_have_begun(starter: Starter, tmp_path: Path):
         assert digests(job.wait()) == {step: one for step, one in found["keep"].items() if step > 2}
 
 
+@pytest.mark.slow
 def test_a_loop_goes_on_as_it_has_begun(job: TrainJob, tmp_path: Path):
     kept = alone("faint", "--training.denormals=keep", *SAVED, f"--checkpoint.folder={tmp_path / 'keep'}")
     assert bits(kept) != bits(alone("faint"))

@@ -69,13 +69,14 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["uneven"])
 @pytest.mark.parametrize(
     "layout",
     [
         ["--parallelism.stages=2"],
-        pytest.param(["--parallelism.stages=2", "--parallelism.virtual_stages=2"], marks=pytest.mark.slow),
-        pytest.param(["--parallelism.stages=4", "--parallelism.fluid=true"], marks=pytest.mark.slow),
+        ["--parallelism.stages=2", "--parallelism.virtual_stages=2"],
+        ["--parallelism.stages=4", "--parallelism.fluid=true"],
     ],
     ids=["uneven", "interleaved", "deep"],
 )

@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
+import pytest
 from support.tiny_gpt2 import save_tiny_gpt2
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
 
+@pytest.mark.slow
 def test_the_example_loses_workers_and_ends_as_in_one_process(starter: Starter, tmp_path: Path) -> None:
     model = save_tiny_gpt2(tmp_path / "model")
     script = [str(ROOT / "examples/facts.py"), f"--model={model}", "--texts=32", "--steps=4", "--strength=100"]

@@ -62,6 +62,7 @@ def case(kill: str, *, in_ci: bool = False, **variables: str):
     return pytest.param(variables, marks=() if in_ci else slow, id=" ".join(variables.values()))
 
 
+@pytest.mark.slow
 def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp(ddp, tmp_path):
     output = run(tmp_path, LIGHTNING)
     check(output, results_in(ddp))
@@ -69,12 +70,12 @@ def test_each_rank_of_lightning_runs_the_batches_and_hooks_that_it_runs_with_ddp
     assert output.count("RESULT") == ddp.count("RESULT")
 
 
-@pytest.mark.draw(2)
+@pytest.mark.draw(2, always=["evaluation:2:fit 2", "fsdp evaluation:1:fit 1"])
 @pytest.mark.parametrize(
     "variables",
     [
-        case("evaluation:2:fit 2", in_ci=True),
-        case("evaluation:1:fit 1", STRATEGY="fsdp", in_ci=True),
+        case("evaluation:2:fit 2"),
+        case("evaluation:1:fit 1", STRATEGY="fsdp"),
         case("evaluation:0:test 4", in_ci=True),
         case("end:0:fit 0"),
         case("batch:2:fit 1", ELASWAVE_SPARES="1"),
@@ -188,6 +189,7 @@ def counting(tmp_path_factory) -> tuple[str, dict[str, list[float]]]:
     return str(script), stock
 
 
+@pytest.mark.slow
 def test_a_trainer_repeats_no_batch_of_an_evaluation_before_in_or_after_its_training(counting, tmp_path):
     script, stock = counting
     check(run(tmp_path, script), stock)

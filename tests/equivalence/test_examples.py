@@ -24,7 +24,6 @@ SMALL = {
     "tasks.py adamw": (["--method=adamw+ewc", "--shard", "--tasks=2", "--epochs=1"], ([1], "backward", 35)),
 }
 """Script -> arguments with which it takes seconds, and who is killed where, at which step."""
-SLOW = ("tasks.py", "tasks.py adamw")
 
 
 def test_every_example_is_run_and_listed():
@@ -41,8 +40,8 @@ def lines(job: MiniJob) -> list[str]:
     return [line for line in text.splitlines() if not line.startswith("[")]
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.slow] * (name in SLOW)) for name in SMALL])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SMALL)
 def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starter: Starter, tmp_path: Path):
     arguments, kill = SMALL[name]
     script = [str(EXAMPLES / name.split()[0]), *arguments]

@@ -21,7 +21,8 @@ def ends_in(output):
     return [json.loads(line) for line in re.findall(r"^END (.*)$", output, re.MULTILINE)]
 
 
-@pytest.mark.parametrize("setting", ["explicit", pytest.param("share", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", ["explicit", "share"])
 def test_survivors_and_replacements_have_the_bits_of_one_process_and_only_declared_patches(setting, job, tmp_path):
     settings = {"ELASWAVE_SETTINGS": f"--elasticity.script_state={setting}"}
     undisturbed = warm.run([SCRIPT], timeout_s=100, **settings)

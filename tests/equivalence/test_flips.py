@@ -5,10 +5,11 @@ damaged; it never goes on in silence.
 """
 
 import contextlib
+from itertools import product
 from pathlib import Path
 
 import pytest
-from support.combinations import every_second
+from support.combinations import only
 from support.training import MiniJob, Starter, check_rounds, digests, fault
 
 from elaswave.errors import BenchError
@@ -45,7 +46,8 @@ def causes(folder: Path) -> set[str]:
     return {event["cause"] for event in Follower(folder).drain() if event["kind"] == Kind.RECOVERY}
 
 
-@pytest.mark.parametrize(("grid", "mode"), every_second([(), GRID], ["state", "gradient"]))
+@pytest.mark.slow
+@pytest.mark.parametrize(("grid", "mode"), [*product([(), GRID], ["state", "gradient"])])
 def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], mode: str) -> None:
     rounds = [fault([2], part, what="flip") for part in StepPart]
     check_rounds(starter, folder, rounds, *grid, "--snapshot.mode", mode, apart=2)
@@ -55,7 +57,7 @@ def test_in_a_live_shard(starter: Starter, folder: Path, grid: tuple[str, ...], 
     assert any("shards [2]" in cause for cause in causes(folder))
 
 
-@pytest.mark.parametrize("grid", [(), GRID])
+@pytest.mark.parametrize("grid", only(GRID, of=[(), GRID]))
 def test_in_the_weights(starter: Starter, folder: Path, grid: tuple[str, ...]) -> None:
     rounds = [fault([1], part, what="flip", target="weights") for part in ("forward", "backward", "gather", "commit")]
     check_rounds(starter, folder, rounds, *grid, apart=2)
@@ -64,6 +66,7 @@ def test_in_the_weights(starter: Starter, folder: Path, grid: tuple[str, ...]) -
     assert found == {("weights", 1, flip["version"]) for flip in harmful}
 
 
+@pytest.mark.slow
 def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     """A stage of one worker computes with its master weights."""
     history = run(starter, folder, fault([1], "backward", 3, "flip", target="weights"), "--parallelism.stages", "4")
@@ -73,6 +76,7 @@ def test_in_weights_that_are_the_shard_itself(starter: Starter, folder: Path, re
     assert {step for *_, step in named(folder)} == {flip["version"]}
 
 
+@pytest.mark.slow
 def test_beside_a_kill_and_during_its_recovery(starter: Starter, folder: Path) -> None:
     owner_waits_for_the_update = fault([2], "step", what="flip") + fault([1], "step")
     weights_before = fault([1], "forward", what="flip", target="weights") + fault([2], "reduce")
@@ -82,7 +86,8 @@ def test_beside_a_kill_and_during_its_recovery(starter: Starter, folder: Path) -
     assert ("own shard", 2, 2, 2) in named(folder)
 
 
-@pytest.mark.parametrize("grid", every_second([GRID, ()]))
+@pytest.mark.slow
+@pytest.mark.parametrize("grid", [GRID, ()])
 def test_in_a_copy_that_is_needed(
     starter: Starter, folder: Path, reference: dict[int, str], grid: tuple[str, ...]
 ) -> None:
@@ -122,6 +127,7 @@ def test_in_all_copies_of_a_worker_that_dies(
     assert {one.step for one in history.recovered if one.lost} == {1}
 
 
+@pytest.mark.slow
 def test_in_all_copies_and_nothing_older_is_left(starter: Starter, folder: Path, holders: list[int]) -> None:
     """Copies that replay steps from damaged ones are damaged too; when the owner dies, its state is gone.
 
@@ -140,7 +146,7 @@ def test_in_all_copies_and_nothing_older_is_left(starter: Starter, folder: Path,
             assert f"copy of shard 1 of step 4 at rank {rank}" in job.log()
 
 
-@pytest.mark.parametrize("mode", every_second(["state", "gradient"]))
+@pytest.mark.parametrize("mode", only("state", of=["state", "gradient"]))
 def test_scrubbing_finds_a_damaged_copy(starter: Starter, folder: Path, reference: dict[int, str], mode: str) -> None:
     faults = fault([3], "vote", 4, "flip", target="copy")
     options = ("--snapshot.scrub_steps", "1", "--snapshot.mode", mode)

@@ -90,14 +90,10 @@ def test_a_script_that_loses_a_worker_has_the_bits_of_one_process(name, warm, al
     assert passes(shown) < passes(expected) or name != "accelerate"  # its evaluations are shared out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "first"),
-    [
-        ("accelerate", "step"),
-        ("transformers", "evaluation"),
-        pytest.param("fabric", "step", marks=pytest.mark.slow),
-        pytest.param("lightning", "evaluation", marks=pytest.mark.slow),
-    ],
+    [("accelerate", "step"), ("transformers", "evaluation"), ("fabric", "step"), ("lightning", "evaluation")],
 )
 def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, first, warm: Starter, tmp_path: Path):
     """Two of three workers are lost. The loops of Accelerate and Fabric count by `enumerate`, and end by `break`."""
@@ -113,6 +109,7 @@ def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, fir
     assert contents(tmp_path / "killed") == contents(tmp_path / "alone")
 
 
+@pytest.mark.slow
 @needs("dev", "trl")
 def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers(warm: Starter, tmp_path: Path):
     """The main worker dies as it sends weights, a server as it generates, a worker in the second use of its answers."""
@@ -126,6 +123,7 @@ def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers
         run.check_against_one_process()
 
 
+@pytest.mark.slow
 def test_a_script_that_torchrun_has_started_loses_a_worker(alone, job: TrainJob, tmp_path: Path):
     """The frameworks must not see how they were launched; and a spare chooses the GPU of the worker it replaces."""
     (tmp_path / "faults.toml").write_text(fault([1], "forward", 8))

@@ -17,6 +17,7 @@ def losses(text: str) -> list[float]:
     return [float(loss) for loss in re.findall(r"^loss ([\d.]+)$", text, re.MULTILINE)]
 
 
+@pytest.mark.slow
 def test_the_elastic_script_learns_what_the_ddp_script_does(job: TrainJob, tmp_path: Path) -> None:
     """With all samples in every step, so that their order does not matter."""
     for name, text in SCRIPTS.items():

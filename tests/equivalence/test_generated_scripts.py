@@ -15,9 +15,10 @@ from support.generated_scripts import FIRST_SHARDED, METRICS, REPEATABLE_LOOPS, 
 from support.torchrun_job import Event, TrainJob
 
 LAUNCHER = warm.TORCHRUN_FRAMEWORKS
-CI_SEEDS = (0, 12, 19, *(FIRST_SHARDED + offset for offset in (2, 7, 8, 36)))
+CI_SEEDS = (12, 19, FIRST_SHARDED + 7, FIRST_SHARDED + 8)
 SEEDS = (*range(100), *range(FIRST_SHARDED, FIRST_SHARDED + 50))
-PINNED_SEEDS = (FIRST_SHARDED + 44,)  # a kill in an evaluation within the loop, which must restart nobody
+PINNED_SEEDS = tuple(FIRST_SHARDED + offset for offset in (2, 36, 44))
+"""They always run. The last has a kill in an evaluation within the loop, which must restart nobody."""
 TIMEOUT_S = 120
 TOLERANCE = 2e-5
 
@@ -140,6 +141,7 @@ def test_a_drawn_script_prints_what_it_prints_under_torchrun(script, kind, compa
         assert killed.results == healthy.results, killed.story
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(2 * TIMEOUT_S + 60)
 def test_after_a_kill_in_an_evaluation_between_sharded_loops_all_repeat_it_and_lose_no_step(tmp_path: Path):
     kill = Kill(1, "evaluation batch", 0.9, "moment == 0 and number == 0")

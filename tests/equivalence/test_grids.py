@@ -22,6 +22,7 @@ GRIDS = {
 """Workers and settings; other tests have other grids."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grid", GRIDS)
 def test_healthy(starter: Starter, folder: Path, reference: dict[int, str], grid: str) -> None:
     workers, *overrides = GRIDS[grid]
@@ -29,7 +30,8 @@ def test_healthy(starter: Starter, folder: Path, reference: dict[int, str], grid
         assert digests(job.wait()) == reference
 
 
-@pytest.mark.parametrize("victims", only(([4], [0, 4]), of=[([4], [0, 4]), ([0, 4], [4])]), ids=str)
+@pytest.mark.slow
+@pytest.mark.parametrize("victims", [([4], [0, 4]), ([0, 4], [4])], ids=str)
 def test_replicas_that_work_apart(starter: Starter, folder: Path, victims: tuple[list[int], list[int]]) -> None:
     rounds = [fault(lost, part, until=3) for part, lost in zip(("forward", "reduce", "commit"), cycle(victims))]
     overrides = ("--parallelism.stages=3", "--parallelism.fluid=true", "--parallelism.schedule=1f1b-split")
@@ -42,7 +44,8 @@ def test_one_worker_in_every_part_of_a_step(starter: Starter, folder: Path, rank
     check_rounds(starter, folder, rounds, TWO_STAGES, apart=3)
 
 
-@pytest.mark.parametrize("first", only(0, of=[0, 1]))
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [0, 1])
 def test_a_whole_stage_at_once(starter: Starter, folder: Path, first: int) -> None:
     check_rounds(starter, folder, [fault([1, 3], part, until=3) for part in [*StepPart][first::2]], TWO_STAGES)
 
@@ -53,13 +56,8 @@ def test_another_one_in_every_phase_of_the_recovery(starter: Starter, folder: Pa
     check_rounds(starter, folder, rounds, TWO_STAGES)
 
 
-@pytest.mark.parametrize(
-    ("part", "rank"),
-    [
-        ("step", 0),
-        *(pytest.param(*case, marks=pytest.mark.slow) for case in [("forward", 2), ("vote", 1), ("commit", 2)]),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("part", "rank"), [("step", 0), ("forward", 2), ("vote", 1), ("commit", 2)])
 def test_a_failure_in_the_first_step_of_a_join_which_has_freed_older_state(
     starter: Starter, folder: Path, reference: dict[int, str], part: str, rank: int
 ) -> None:

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from support import warm
 from support.torchrun_job import TrainJob
 
@@ -47,6 +48,7 @@ with ew.join() as job:
 """
 
 
+@pytest.mark.slow
 def test_survivors_come_together_again_with_the_bits_of_one_process(job: TrainJob):
     script = job.folder / "train.py"
     script.write_text(SCRIPT)

@@ -13,10 +13,9 @@ def figures(folder):
     return {event["step"]: (event["loss"], event["accuracy"], event["samples"]) for event in events}
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(
-    "setting", ["virtual_stages=2", *(pytest.param(s, marks=pytest.mark.slow) for s in ("stages=3", "fluid=true"))]
-)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["virtual_stages=2"])
+@pytest.mark.parametrize("setting", ["virtual_stages=2", "stages=3", "fluid=true"])
 def test_kills_in_an_evaluation_and_in_the_last_one(starter, folder, setting):
     with MiniJob(starter, folder / "one", workers=1, steps=4, overrides=(*MIXER, "--data.source=digits")) as job:
         reference = digests(job.wait())

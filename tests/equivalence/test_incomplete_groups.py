@@ -20,12 +20,10 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> str:
         return bits(job, start(job, 2, TP=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "kills"),
-    [
-        (2, "2:backward:1 3:optimizer:0 5:optimizer:1"),
-        pytest.param(4, "1:counted:0 3:backward:1 3:backward:3 4:optimizer:2", marks=slow),
-    ],
+    [(2, "2:backward:1 3:optimizer:0 5:optimizer:1"), (4, "1:counted:0 3:backward:1 3:backward:3 4:optimizer:2")],
 )
 def test_only_the_failed_worker_is_replaced(workers: int, kills: str, healthy: str, job: TrainJob):
     agent = start(job, workers, TP=2, KILLS=kills)
@@ -70,6 +68,7 @@ def test_a_resumed_run_has_the_missing_shard_and_nothing_of_the_interrupted_step
         assert bits(resumed, start(resumed, 2, resume_option(job, agent, 2), TP=2, SCHEDULED=how)) == scheduled
 
 
+@pytest.mark.slow
 def test_a_repeated_step_advances_a_scheduler_once_although_it_is_not_kept(scheduled: str, job: TrainJob):
     assert bits(job, start(job, 2, TP=2, SCHEDULED="unkept", KILLS="3:optimizer:0")) == scheduled
 

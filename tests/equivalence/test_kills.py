@@ -24,6 +24,7 @@ def test_one_worker_in_every_part_of_a_step(starter: Starter, folder: Path, rank
     check_rounds(starter, folder, rounds, apart=3)
 
 
+@pytest.mark.slow
 def test_two_at_once(starter: Starter, folder: Path) -> None:
     """One that hears of the other's death before its own is spared."""
     check_rounds(starter, folder, [fault([1, 2], part, until=3) for part in ("backward", "vote", "gather", "snapshot")])
@@ -66,6 +67,7 @@ def test_without_replacement(starter: Starter, folder: Path, reference: dict[int
     assert len(history.views[-2].members if not history.views[-1].members else history.views[-1].members) <= 2
 
 
+@pytest.mark.slow
 def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     """The last one is held until all others are back, however long they take; then one of these is lost again."""
     faults = fault([1], "forward", 2) + fault([2], "vote", 3) + fault([3], "commit", 4)

@@ -17,11 +17,9 @@ def starter():
         yield process
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(
-    "kind",
-    [pytest.param(kind, marks=() if kind in ("loop", "HSDP") else pytest.mark.slow) for kind in worker_costs.KINDS],
-)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["loop"])
+@pytest.mark.parametrize("kind", worker_costs.KINDS)
 def test_the_costs_of_a_worker_do_not_grow_with_the_job(kind, starter, tmp_path):
     small, large = (worker_costs.measure(starter, tmp_path / str(size), kind, size, LAYERS) for size in (SMALL, LARGE))
     for metric in worker_costs.COSTS:

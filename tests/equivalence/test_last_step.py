@@ -1,5 +1,6 @@
 """The run of a config keeps its last step, and that costs no job its success."""
 
+import pytest
 from support.training import MiniJob, digests
 
 from elaswave.state.checkpoint import folders
@@ -8,6 +9,7 @@ from elaswave.state.checkpoint.manifests import read_manifest
 KEEPING = ("--checkpoint.save_last=true", "--parallelism.stages=2")
 
 
+@pytest.mark.slow
 def test_only_a_run_that_names_it_resumes_from_it(starter, folder):
     runs = [folder / f"2026010{day}-000000-run" for day in (1, 2, 3)]
     for run, resume, steps in zip(runs, ("auto", "auto", runs[0]), ([1, 2], [1, 2], [3]), strict=True):

@@ -132,6 +132,7 @@ def test_a_second_ctrl_c_ends_at_once(session: Session):
     check_interrupted(session, terminal)
 
 
+@pytest.mark.slow
 def test_the_demo_needs_a_rank_to_kill(session: Session):
     terminal = session.run("demo", "--workers", "2")
     assert terminal.wait_end(TIMEOUT_S) == 2

@@ -11,12 +11,14 @@ TOOLKIT = str(ROOT / "tests/support/toolkit_script.py")
 AVERAGE = str(ROOT / "tests/support/toolkit_average_script.py")
 
 
+@pytest.mark.slow
 def test_a_replacement_has_the_sum_in_the_function_of_an_installed_toolkit(tmp_path):
     output = run(tmp_path, script=TOOLKIT, workers=2, DIE="5")
     assert (tmp_path / "died").exists()
     assert results_in(output) == {"totals": "[126.0, 150.0]"}, output
 
 
+@pytest.mark.slow
 def test_a_new_main_worker_has_the_average_in_the_trainer_of_an_installed_toolkit(tmp_path):
     output = run(tmp_path, script=AVERAGE, workers=2, WIDTH="1")
     assert results_in(output) == {"total": "126.0", "count": "6", "weight": "3.5", "bias": "3.5"}, output

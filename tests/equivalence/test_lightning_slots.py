@@ -32,6 +32,7 @@ def results_in(output):
     return {*re.findall(r"result (\d+) (\d+) (\S+);", output)}
 
 
+@pytest.mark.slow
 def test_lightning_keeps_its_bits_through_kills_between_accumulated_batches(tmp_path):
     killed = run(tmp_path / "killed", 3, 3, restarts=2, kills=[[1, 1, 1], [2, 5, 0]])
     assert len([*tmp_path.glob("killed/killed *")]) == 2
@@ -50,6 +51,7 @@ def test_workers_without_a_rank_call_the_hooks_of_all_rounds(is_sharded, tmp_pat
     assert larger == usual != set()
 
 
+@pytest.mark.slow
 def test_lightning_shares_out_the_single_batches_of_a_missing_rank(tmp_path):
     output = run(tmp_path, 2, 3, batches=7 * 9, epochs=1)
     by_step = [Counter(re.findall(rf"batch of step {step} on (\d+);", output)) for step in range(7)]
@@ -57,6 +59,7 @@ def test_lightning_shares_out_the_single_batches_of_a_missing_rank(tmp_path):
     assert {max(counts.values()) for counts in without_checks} == {5}, by_step
 
 
+@pytest.mark.slow
 def test_a_collective_before_lightnings_closure_has_all_ranks(tmp_path):
     output = run(tmp_path, 3, 3, gathers=True, has_hooks=False)
     assert re.findall(r"ranks (\[.*?\]);", output) == 27 * ["[0, 1, 2]"], output

@@ -45,6 +45,7 @@ def addresses_of_workers(job: TrainJob, hosts: Hosts) -> list[set[str]]:
     return [listeners(hosts, host, job.workers_of(pids, host)[0]) for host in (0, 1)]
 
 
+@pytest.mark.slow
 def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unharmed: dict[int, str]):
     ip(debian, 0, f"link add fast0 type veth peer name fast0 netns {debian._path(1)}")
     for host in (0, 1):
@@ -57,15 +58,10 @@ def test_the_named_interface_carries_the_links(job: TrainJob, debian: Hosts, unh
     job.finish(unharmed, [0, 0])
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["--node-rank=0"])
 @pytest.mark.parametrize(
-    "first_flag",
-    [
-        "--node-rank=0",
-        pytest.param("--local-addr=host0", marks=pytest.mark.slow),
-        pytest.param("--rdzv-conf=bind=0.0.0.0", marks=pytest.mark.slow),
-        pytest.param("--rdzv-endpoint=0.0.0.0:{port}", marks=pytest.mark.slow),
-    ],
+    "first_flag", ["--node-rank=0", "--local-addr=host0", "--rdzv-conf=bind=0.0.0.0", "--rdzv-endpoint=0.0.0.0:{port}"]
 )
 def test_without_a_variable_no_worker_announces_loopback(
     job: TrainJob, debian: Hosts, unharmed: dict[int, str], first_flag: str

@@ -33,12 +33,13 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[in
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "settings"),
     [
         (3, ["--parallelism.zero_layout=contiguous"]),
         (4, ["--parallelism.stages=2", "--snapshot.mode=gradient"]),
-        pytest.param(3, ["--parallelism.stages=3"], marks=pytest.mark.slow),
+        (3, ["--parallelism.stages=3"]),
     ],
 )
 def test_any_number_of_workers(starter, folder, alone, workers, settings):
@@ -46,6 +47,7 @@ def test_any_number_of_workers(starter, folder, alone, workers, settings):
     assert told(folder) == AGAIN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "faults"),
     [
@@ -69,6 +71,7 @@ def test_bfloat16(starter, folder, tmp_path):
     assert wounded == run(starter, tmp_path / "alone", *settings, workers=1)
 
 
+@pytest.mark.slow
 def test_squares_of_gradients(starter, folder, tmp_path):
     """Steps 2 and 5 sum squares, which have scales of their own."""
     options = {"task_ends": "[2, 5]", "fisher_steps": 1, "per_sample": "true", "strength": 1e-16}
@@ -81,6 +84,7 @@ def test_squares_of_gradients(starter, folder, tmp_path):
     assert told(folder) == again
 
 
+@pytest.mark.slow
 def test_scales_go_on_from_a_checkpoint(starter, folder, tmp_path, alone):
     run(starter, tmp_path / "first", "--checkpoint.every_steps=4", workers=2)
     found = run(starter, folder, f"--checkpoint.resume={tmp_path / 'first' / 'checkpoints' / 'step-00000004'}")

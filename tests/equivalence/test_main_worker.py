@@ -120,6 +120,7 @@ def test_supervisors_start_successors(job: TrainJob, starter, healthy, tmp_path)
     assert files_in(tmp_path) == healthy(starter, "own"), job.story()
 
 
+@pytest.mark.slow
 def test_a_survivor_takes_over_at_once_if_the_script_asks_only_later(starter, healthy, tmp_path):
     run(starter, tmp_path, "own", "lazy", "before-step-3", "before-end", workers=3, replace=False)
     assert files_in(tmp_path) == healthy(starter, "own", "lazy")

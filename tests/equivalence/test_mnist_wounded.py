@@ -31,6 +31,7 @@ def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> N
     assert digests(wounded) == digests(alone)
 
 
+@pytest.mark.slow
 def test_gem_in_a_loop_loses_workers_and_new_ones_get_its_memory(job: TrainJob, tmp_path: Path) -> None:
     alone = warm.run([SCRIPT, f"--checkpoint.folder={tmp_path}/saved", "--checkpoint.every_steps=14"], timeout_s=150)
     assert alone.returncode == 0, alone.stderr

@@ -70,16 +70,17 @@ def numbers_of(shown: str) -> torch.Tensor:
     return torch.tensor([by_step[step] for step in sorted(by_step)])
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["1-1-2-1-1-3-True-3:backward:1-1"])
 @pytest.mark.parametrize(
     "layout",
     [
         Layout(ep=2, recomputes=True, kills="3:backward:1"),
-        pytest.param(Layout(ep=2, shards=3, batches=5, kills="2:counted:0"), marks=slow),
-        pytest.param(Layout(cp=2, ep=4, kills="4:optimizer:2"), marks=slow),
-        pytest.param(Layout(tp=2, cp=2, ep=2, kills="2:backward:3"), marks=slow),
-        pytest.param(Layout(tp=2, ep=2, replicas=2, kills="3:backward:2", nodes=2), marks=slow),
-        *(pytest.param(draw_layout(seed), marks=slow) for seed in SEEDS),
+        Layout(ep=2, shards=3, batches=5, kills="2:counted:0"),
+        Layout(cp=2, ep=4, kills="4:optimizer:2"),
+        Layout(tp=2, cp=2, ep=2, kills="2:backward:3"),
+        Layout(tp=2, ep=2, replicas=2, kills="3:backward:2", nodes=2),
+        *map(draw_layout, SEEDS),
     ],
     ids=lambda layout: "-".join(map(str, layout)),
 )

@@ -55,6 +55,7 @@ def check(starter: Starter, folder: Path, words: tuple[str, ...], reference: dic
     assert len(history.faults) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_any_model(starter: Starter, folder: Path, model: str) -> None:
     check(starter, folder, MODELS[model])
@@ -91,6 +92,7 @@ def test_settings_change_no_bit(starter: Starter, folder: Path, reference: dict[
     check(starter, folder, sum(SAME_BITS.values(), ()), reference)
 
 
+@pytest.mark.slow
 def test_settings_together(starter: Starter, folder: Path) -> None:
     check(starter, folder, ENCODER + BF16 + sum(SAME_BITS.values(), ()))
 
@@ -115,6 +117,7 @@ def test_a_loaded_model_survives_the_failure_of_a_stage(
     assert (len(reference), len(history.faults)) == (6, 3)
 
 
+@pytest.mark.slow
 def test_importances_of_tied_weights(starter: Starter, folder: Path) -> None:
     """The first failure is in a step that measures."""
     options = {"strength": 5, "task_ends": [3], "fisher_steps": 2, "per_sample": "true"}

@@ -7,6 +7,7 @@ import re
 import signal
 from pathlib import Path
 
+import pytest
 from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.base.clock import Deadline
@@ -24,6 +25,7 @@ SETTINGS = (
 )
 
 
+@pytest.mark.slow
 def test_no_setting_changes_a_bit(starter: Starter, folder: Path, reference: dict[int, str]):
     with MiniJob(starter, folder, faults=KILLS, overrides=SETTINGS) as job:
         history = job.wait()
@@ -31,6 +33,7 @@ def test_no_setting_changes_a_bit(starter: Starter, folder: Path, reference: dic
     assert digests(history) == reference
 
 
+@pytest.mark.slow
 def test_fast_sums_recover_too(starter: Starter, folder: Path):
     with MiniJob(starter, folder, faults=KILLS, overrides=["--training.numerics=fast"]) as job:
         history = job.wait()
@@ -38,6 +41,7 @@ def test_fast_sums_recover_too(starter: Starter, folder: Path):
     assert sorted(digests(history)) == list(range(1, 7))
 
 
+@pytest.mark.slow
 def test_state_that_is_gone_ends_the_job_with_one_error(starter: Starter, folder: Path):
     """Two neighbours die at once, and there was one copy of each shard."""
     with MiniJob(starter, folder, steps=1000, overrides=["--snapshot.copies=1"], replace=False) as job:

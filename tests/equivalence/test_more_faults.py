@@ -70,6 +70,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", str(folder)], check=True)
 
 
+@pytest.mark.slow
 def test_a_full_disk_stops_nobody_and_hides_nothing(starter: Starter, small_disk: Path) -> None:
     steps = 80  # while the disk is full nobody outside sees how far they are
     small = ["--training.train_batch_size=4", "--training.micro_batch_size=1", "--checkpoint.every_steps=5"]

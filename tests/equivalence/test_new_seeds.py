@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 from support import warm
-from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -27,7 +26,8 @@ def run(folder: Path, framework: str, faults: str = "", **variables: str) -> tup
     return (folder / "result.json").read_text(), output
 
 
-@pytest.mark.parametrize("framework", only("lightning", of=["lightning", "trainer"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["lightning", "trainer"])
 def test_a_standby_and_a_new_main_worker_train_with_the_seed_of_the_job(framework, tmp_path):
     healthy, _ = run(tmp_path / "healthy", framework, ELASWAVE_SPARES="0")
     kills = fault([1], "forward", 3) + fault([0], "forward", 6)

@@ -5,6 +5,7 @@ test rewrites the file.
 """
 
 import os
+from itertools import product
 
 import pytest
 from support.observer import known
@@ -23,11 +24,16 @@ def describe(name, group):
     return f"{name}: {wanted!r:.200} under torchrun, {found!r:.200} here, on rank {rank}, at {[*group.places]}"
 
 
-@pytest.mark.draw(1, each="part")
+def case(observer, part):
+    marks = [pytest.mark.slow] * ((observer, part) != ("accelerate", "calls"))
+    marks += [pytest.mark.draw(1, each="part")] * (observer not in FRAMEWORKS)
+    return pytest.param(observer, part, marks=marks)
+
+
 @pytest.mark.timeout(1300)
-@pytest.mark.parametrize("part", ["state", "calls"])
 @pytest.mark.parametrize(
-    "observer", [*FRAMEWORKS, *(pytest.param(name, marks=pytest.mark.slow) for name in (*CONFIGURATIONS, *VARIANTS))]
+    ("observer", "part"),
+    [case(*both) for both in product((*FRAMEWORKS, *CONFIGURATIONS, *VARIANTS), ("state", "calls"))],
 )
 def test_a_script_sees_only_the_known_differences(observer, part, tmp_path):
     groups, compared = observe(tmp_path, observer, part)

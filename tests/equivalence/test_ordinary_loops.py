@@ -14,6 +14,7 @@ FORMS = section(ROOT / "docs/loop.md", "Recipes")
 RESULT = re.compile(r"bits \w+ of \d+ samples")
 
 
+@pytest.mark.slow
 def test_ordinary_features_have_the_bits_of_one_process_through_losses(job: TrainJob, tmp_path: Path):
     alone = warm.run([SCRIPT], timeout_s=100)
     assert "of 192 samples" in alone.stdout, alone.stdout + alone.stderr
@@ -25,12 +26,9 @@ def test_ordinary_features_have_the_bits_of_one_process_through_losses(job: Trai
     assert "the loop over a step's batches changes running_loss, and each" in job.output(agent), job.story()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("mistake", "told"),
-    [
-        ("pool", "pool, which the next one may read"),
-        pytest.param("saves", "so call job.save on all of them", marks=pytest.mark.slow),
-    ],
+    ("mistake", "told"), [("pool", "pool, which the next one may read"), ("saves", "so call job.save on all of them")]
 )
 def test_what_depends_on_the_workers_is_refused(mistake, told, job: TrainJob):
     agent = job.torchrun(2, command=[SCRIPT, mistake])

@@ -24,28 +24,25 @@ step == 6 and wait_for_two()
 """
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 def run(job: TrainJob, kind: str, during: str, settings: str = "") -> tuple[int, str]:
     variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_SETTINGS": settings, "DURING": during}
     agent = job.torchrun(2, command=[SCRIPT, kind, "10"], environment=variables)
     return job.ended(agent, timeout_s=150), job.output(agent)
 
 
-@pytest.mark.draw(2)
+@pytest.mark.slow
+@pytest.mark.draw(2, always=["admitting-True"])
 @pytest.mark.parametrize(
     ("part", "has_kill"),
     [
-        slow("inspecting", True),
-        slow("inspecting", False),
-        slow("capturing", False),
-        slow("encoding", False),
-        slow("encoding", True),
+        ("inspecting", True),
+        ("inspecting", False),
+        ("capturing", False),
+        ("encoding", False),
+        ("encoding", True),
         ("admitting", True),
-        slow("reporting", False),
-        slow("reporting", True),
+        ("reporting", False),
+        ("reporting", True),
     ],
 )
 def test_the_job_goes_on_or_saves_a_step_from_which_it_resumes(part, has_kill, job: TrainJob):

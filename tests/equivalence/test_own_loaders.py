@@ -47,12 +47,10 @@ def test_a_healthy_job_has_the_results_of_torchrun(variables, run):
     assert LOST not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("saves", "kills", "spares"),
-    [
-        ("gathers", "split:1:0,batch:1:7,hook:0:13,hook:1:21", "0"),
-        pytest.param("all", "hook:0:5,batch:0:8,hook:1:13", "1", marks=pytest.mark.slow),
-    ],
+    [("gathers", "split:1:0,batch:1:7,hook:0:13,hook:1:21", "0"), ("all", "hook:0:5,batch:0:8,hook:1:13", "1")],
 )
 def test_kills_change_no_bit_and_lose_no_file(saves, kills, spares, run):
     killed, output = run(SAVES=saves, DIE=kills, ELASWAVE_SPARES=spares)

@@ -38,7 +38,7 @@ def bits(shown: str) -> set[str]:
         pytest.param(
             "mixed", "cpu", [([2], "forward", 2), ([0], "reduce", 8), ([1], "reduce", 14)], marks=pytest.mark.slow
         ),
-        ("apart", "cpu", [([1], "backward", 4), ([0], "commit", 9)]),
+        pytest.param("apart", "cpu", [([1], "backward", 4), ([0], "commit", 9)], marks=pytest.mark.slow),
     ],
 )
 def test_a_loop_that_loses_workers_has_the_bits_of_one_process(
@@ -91,9 +91,8 @@ def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, t
     assert violations(check(job.run_folder)) == []
 
 
-@pytest.mark.parametrize(
-    ("gpus", "what"), [("apart", "distill"), pytest.param("shared", "narrow", marks=pytest.mark.slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("gpus", "what"), [("apart", "distill"), ("shared", "narrow")])
 def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus, what, job: TrainJob, tmp_path: Path):
     """If two workers share a GPU at first, the second one is replaced by one that has its own.
 
@@ -140,6 +139,7 @@ def test_a_worker_that_hangs_while_the_others_stand_still_in_nccl_is_replaced(jo
     assert bits(job.output(agent)) == bits(alone("distill")), job.story()
 
 
+@pytest.mark.slow
 def test_workers_that_leave_together_hand_over_the_state_that_only_they_have(job: TrainJob):
     leaving = {"COPIES": "1", "LEAVERS": "01", "STOP_AT": "3"}
     agent = job.torchrun(3, command=[SCRIPT, "distill"], environment=leaving)

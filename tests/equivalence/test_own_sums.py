@@ -47,6 +47,7 @@ def run(case: dict, folder: Path, **variables: str) -> str:
     return story
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("framework", "accumulation", "kill"), [("trainer", 2, (10, "batch", 1)), ("lightning", 1, (3, "behind", 0))]
 )
@@ -56,6 +57,7 @@ def test_a_replacement_goes_on_with_the_sums_of_the_failed_worker(framework, acc
     assert results_in(story, story) == expected_of(case), story
 
 
+@pytest.mark.slow
 def test_each_rank_of_a_sharded_model_keeps_its_own_share(tmp_path):
     kills = (STEPS + 1, "batch", 1), (2 * STEPS + 2, "batch", 0)
     case = case_of("lightning", *kills, is_sharded=True, shows_shares=True)

@@ -19,8 +19,6 @@ from elaswave.lab.bench.schedules import random_faults
 from elaswave.run.monitor.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)
-USUAL = {("backward", "binary"), ("commit", "ewc"), ("step", "classp")}
-"""When a replica of which payload dies in every run of the tests."""
 
 
 @pytest.fixture(autouse=True)
@@ -63,14 +61,9 @@ def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alo
     assert played.tally["faults"]
 
 
-@pytest.mark.draw(1, each="name")
-@pytest.mark.parametrize(
-    ("phase", "name"),
-    [
-        pytest.param(*case, marks=[] if case in USUAL else [pytest.mark.slow])
-        for case in product(["backward", "vote", "step", "commit"], payloads.NAMES)
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.draw(2, each="name")
+@pytest.mark.parametrize(("phase", "name"), [*product(["backward", "vote", "step", "commit"], payloads.NAMES)])
 def test_a_replica_dies_at_the_end_of_a_task(
     starter: Starter, folder: Path, alone: Alone, name: str, phase: str
 ) -> None:
@@ -82,6 +75,7 @@ def test_a_replica_dies_at_the_end_of_a_task(
     assert len(history.faults) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", payloads.NAMES)
 def test_a_resumed_run_remembers_the_first_task(starter: Starter, folder: Path, name: str) -> None:
     check_resume(starter, folder, toml(payloads.short(name)), payloads.FIRST + 1)

@@ -36,6 +36,7 @@ def everywhere(model_name: str) -> str:
     return fault([1], "backward", 2) + "".join(harmless)
 
 
+@pytest.mark.slow
 def test_a_phase_that_the_engine_lacks_ends_an_unedited_script_before_its_first_step(job: TrainJob, tmp_path: Path):
     (tmp_path / "script.py").write_text(ACCELERATE)
     (tmp_path / "faults.toml").write_text(fault([1], "backward") + fault([0], "vote"))

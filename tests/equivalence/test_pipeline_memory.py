@@ -22,7 +22,8 @@ run = {{ callbacks = ["support.memory_log:MemoryLog"] }}
 """
 
 
-@pytest.mark.parametrize("mode", ["gradient", pytest.param("state", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["gradient", "state"])
 def test_workers_take_the_planned_memory_before_and_after_a_failure_and_in_a_join(starter, folder, mode):
     text = CONFIG.format(mode=mode, held_s=HELD_S)
     faults = fault([0], "forward", 5, what="hold", for_s=HELD_S) + fault([1], "forward", 3)

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from support.combinations import only
 from support.training import MiniJob, Starter, check_rounds, fault
 
 from elaswave.config import PolicyName
@@ -16,7 +15,8 @@ def overrides(policy: PolicyName) -> list[str]:
     return ["--parallelism.stages", "2", "--planner.policy", str(policy)]
 
 
-@pytest.mark.parametrize("policy", only(PolicyName.TORCHFT, PolicyName.RECYCLE, PolicyName.OOBLECK, of=PolicyName))
+@pytest.mark.slow
+@pytest.mark.parametrize("policy", PolicyName)
 def test_a_loss_a_return_and_another_loss(starter: Starter, folder: Path, policy: PolicyName) -> None:
     rounds = [fault([2], "backward"), fault([2], "commit")]
     history = check_rounds(starter, folder, rounds, *overrides(policy), apart=3)
@@ -24,10 +24,8 @@ def test_a_loss_a_return_and_another_loss(starter: Starter, folder: Path, policy
     assert ("1 idle" in plan) is (policy in (PolicyName.TORCHFT, PolicyName.RESTART))
 
 
-@pytest.mark.parametrize(
-    ("policy", "lost"),
-    [(PolicyName.RESTART, [1, 2, 3]), pytest.param(PolicyName.TORCHFT, [1, 2], marks=pytest.mark.slow)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("policy", "lost"), [(PolicyName.RESTART, [1, 2, 3]), (PolicyName.TORCHFT, [1, 2])])
 def test_an_end_where_no_replica_is_whole(starter: Starter, folder: Path, policy: PolicyName, lost: list[int]) -> None:
     faults, words = fault(lost, "backward", 3), [*overrides(policy), "--snapshot.copies", "3"]
     with (

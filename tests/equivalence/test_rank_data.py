@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 from support import warm
+from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import is_close, results_in
 from test_rank_group import ELASTIC
@@ -58,12 +59,13 @@ def run(folder, framework, cases=None, kills=None, **variables):
     return results
 
 
-@pytest.fixture(scope="module", params=["trainer", "lightning", pytest.param("fabric", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=only("trainer", of=["trainer", "lightning", "fabric"]))
 def healthy(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("healthy")
     return request.param, folder, run(folder, request.param)
 
 
+@pytest.mark.slow
 def test_each_case_gives_what_torchrun_gives(healthy, tmp_path):
     framework, _, results = healthy
     stock = run(tmp_path / "stock", framework)
@@ -101,6 +103,7 @@ def test_a_checkpoint_has_its_model_although_the_main_worker_has_died_in_the_scr
     assert len([*tmp_path.glob("sampling/checkpoint-*/model.safetensors")]) == 2
 
 
+@pytest.mark.slow
 def test_a_single_worker_calls_a_loaders_own_iteration(job: TrainJob):
     (job.folder / "single.py").write_text(SINGLE)
     agent = job.torchrun(1, command=["single.py"], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC)

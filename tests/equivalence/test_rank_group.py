@@ -38,5 +38,6 @@ def test_subgroups_a_norm_a_trigger_and_a_collators_rank_give_what_torchrun_give
     assert is_close(healthy["weights"], stock["weights"])
 
 
+@pytest.mark.slow
 def test_kills_change_no_bit_and_lose_no_trigger(healthy, tmp_path):
     assert run(tmp_path, "0 5 first", "2 6 first", "2 7 batch") == healthy

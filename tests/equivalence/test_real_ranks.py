@@ -52,12 +52,9 @@ def healthy(tmp_path_factory) -> dict[str, str]:
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "kills",
-    [
-        "between:1:2,between:2:2,evaluation:0:4,tail:2:6",
-        pytest.param("batch:0:1,tail:1:4,batch:2:4,between:0:8", marks=pytest.mark.slow),
-    ],
+    "kills", ["between:1:2,between:2:2,evaluation:0:4,tail:2:6", "batch:0:1,tail:1:4,batch:2:4,between:0:8"]
 )
 def test_kills_change_no_bit_of_the_weights_or_of_a_ranks_own_sums(kills, healthy, tmp_path):
     output = run(tmp_path, NEGATIVES="1", DIE=kills, ELASWAVE_SETTINGS="--snapshot.copies=2")
@@ -77,13 +74,14 @@ def test_a_replacement_reduces_its_own_values_and_gets_the_true_norm(tmp_path):
     assert re.findall(r"behind backward in step (\d+) with the survivors' newer", killed) == ["2", "4", "6", "9"]
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["accelerate-2-large-norm:4,late:9"])
 @pytest.mark.parametrize(
     ("framework", "workers", "copies", "kills"),
     [
         ("accelerate", 2, "large", "norm:4,late:9"),
-        pytest.param("accelerate", 3, "", "late:1,count:4,alarm:6", marks=pytest.mark.slow),
-        pytest.param("fabric", 2, "", "norm:1,late:10", marks=pytest.mark.slow),
+        ("accelerate", 3, "", "late:1,count:4,alarm:6"),
+        ("fabric", 2, "", "norm:1,late:10"),
     ],
 )
 def test_a_replacement_finds_the_gradients_and_weights_that_the_failed_worker_had(
@@ -105,6 +103,7 @@ def test_on_a_device_a_replacement_also_repeats_the_end_of_the_step_before(tmp_p
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)) != {}, killed
 
 
+@pytest.mark.slow
 def test_a_gather_of_a_device_travels_by_nccl_and_an_aborted_one_changes_no_bit(tmp_path):
     """It leaves the survivors arbitrary bytes, and seems to have worked."""
     variables = {"script": GATHERS, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
@@ -131,6 +130,7 @@ def test_kills_at_any_line_change_no_bit(seed, tmp_path):
     assert results_in(killed) == results_in(run(tmp_path / "healthy", **variables)), killed
 
 
+@pytest.mark.slow
 def test_a_checkpoint_has_the_sums_of_every_rank_also_of_one_that_failed_in_its_step(healthy, tmp_path):
     settings = "--checkpoint.every_steps=3 --checkpoint.keep=9"
     output = run(tmp_path, NEGATIVES="1", DIE="tail:1:6", ELASWAVE_SETTINGS=settings)
@@ -140,10 +140,8 @@ def test_a_checkpoint_has_the_sums_of_every_rank_also_of_one_that_failed_in_its_
     assert "sums" in results_in(resumed)
 
 
-@pytest.mark.parametrize(
-    ("kill", "why"),
-    [("between:1:6", "next()"), pytest.param("evaluation:0:4", "its part of an evaluation", marks=pytest.mark.slow)],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("kill", "why"), [("between:1:6", "next()"), ("evaluation:0:4", "its part of an evaluation")])
 def test_without_a_replacement_a_script_that_needs_it_saves_and_resumes_with_all_sums(kill, why, healthy, tmp_path):
     variables = {"NEGATIVES": "1", "FORM": "next" if why == "next()" else "for"}
     output = run(tmp_path, fails=True, restarts=0, DIE=kill, **variables)
@@ -153,6 +151,7 @@ def test_without_a_replacement_a_script_that_needs_it_saves_and_resumes_with_all
     assert results_in(output) | results_in(resumed) == healthy, resumed
 
 
+@pytest.mark.slow
 def test_a_wait_obeys_sigterm_and_saves_the_step_before(healthy, tmp_path):
     with closing(TrainJob(tmp_path)) as job:
         settings = "--checkpoint.every_steps=100"
@@ -188,6 +187,7 @@ def run_with_further_node(folder: Path, **variables: str) -> tuple[str, list[int
         return "".join(map(job.output, agents)), [*ballots.values()]
 
 
+@pytest.mark.slow
 def test_a_worker_beyond_the_world_size_stays_out_of_a_script_that_needs_real_ranks(healthy, tmp_path):
     output, _ = run_with_further_node(tmp_path, NEGATIVES="1", FORM="next", DIE="between:1:6")
     assert results_in(output) == healthy, output
@@ -219,6 +219,7 @@ fabric.print(f"RESULT weights = {model.weight.flatten().tolist()};")
 """
 
 
+@pytest.mark.slow
 def test_gradients_flow_through_a_gather_as_under_torchrun(tmp_path):
     (script := tmp_path / "train.py").write_text(GATHERS_GRADIENTS)
     ours = results_in(run(tmp_path / "ours", workers=2, script=str(script)))

@@ -13,6 +13,7 @@ PIPELINE = ("--training.steps=2", "--training.train_batch_size=12", "--training.
 BITS = re.compile(r"bits (\w{64})")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("engine", "workers"), [("replicas", 4), ("loop", 2), ("pipeline", 3)])
 def test_all_workers_together_read_a_checkpoint_twice(engine: str, workers: int, job: TrainJob, tmp_path: Path):
     folder = tmp_path / "checkpoints"

@@ -65,6 +65,7 @@ def run(job: TrainJob, folder: Path, workers: int, form: str, mishaps: str, *set
     return Run(Outcome(RESULT.findall(output), log.read_text()), output, {*map(int, pending)})
 
 
+@pytest.mark.slow
 def test_kills_in_the_window_change_no_bit_no_variable_and_no_log(job: TrainJob, tmp_path: Path):
     """Also that of the main worker, and one behind a change of the weights that has spoiled a snapshot."""
     wounded = run(job, tmp_path, 4, "early", "4:optimizer:3 7:chunk:0", NODE_SIZE="2")
@@ -95,6 +96,7 @@ def test_a_kill_at_any_place_of_the_window(mishaps, recomputed, node_size, job: 
     assert wounded.recomputed == recomputed
 
 
+@pytest.mark.slow
 def test_iterable_data_has_the_batches_of_the_step_before(job: TrainJob, tmp_path: Path):
     wounded = run(job, tmp_path, 3, "stream", "3:top:2 7:chunk:0")
     assert wounded.outcome == alone("stream"), job.story()

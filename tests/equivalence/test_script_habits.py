@@ -66,9 +66,7 @@ def assert_as_stock(ours: dict, stock: dict) -> None:
     assert ours["weights"] == pytest.approx(stock["weights"], abs=1e-5)
 
 
-@pytest.mark.parametrize(
-    "habit", only("accelerate_accumulates", "lightning_reloads", of=[name for name in RESUMES if name not in UNSEEDED])
-)
+@pytest.mark.parametrize("habit", only("accelerate_accumulates", of=[name for name in RESUMES if name not in UNSEEDED]))
 def test_a_habit_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(habit, tmp_path: Path):
     run(tmp_path / "stock", habit, {"STOCK": "1"})
     run(tmp_path / "healthy", habit, {"ELASWAVE_SPARES": "0"})
@@ -80,7 +78,8 @@ def test_a_habit_trains_what_stock_trains_through_a_kill_a_stop_and_a_resume(hab
     assert read(tmp_path / "wounded")["weights"] == healthy["weights"]
 
 
-@pytest.mark.parametrize("habit", only("accelerate_is_unseeded", of=UNSEEDED))
+@pytest.mark.slow
+@pytest.mark.parametrize("habit", UNSEEDED)
 def test_unseeded_data_has_one_order_in_a_run_and_another_in_the_next(habit, tmp_path: Path):
     stop_and_resume(tmp_path / "wounded", habit, workers=WORKERS)
     ours = read(tmp_path / "wounded")
@@ -119,6 +118,7 @@ def test_a_fallback_names_the_line_and_a_remedy_of_the_framework(habit, tmp_path
     assert "job." not in output
 
 
+@pytest.mark.slow
 def test_a_model_that_cant_load_its_own_state_trains_as_under_torchrun(tmp_path: Path):
     with closing(TrainJob(tmp_path, {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})) as job:
         agent = job.torchrun(WORKERS, command=[SCRIPT, "renames_its_weights"], launcher=warm.TORCHRUN_FRAMEWORKS)

@@ -49,6 +49,7 @@ def healthy(tmp_path_factory):
     return result_of
 
 
+@pytest.mark.slow
 def test_new_workers_of_any_rank_miss_what_the_job_has_saved(healthy, tmp_path):
     printed = train(tmp_path, "accelerate", faults=fault([0], "forward", 6) + fault([1], "forward", 14))
     assert result_in(tmp_path) == healthy("accelerate"), printed

@@ -30,6 +30,7 @@ def told(shown: str) -> set[str]:
     return set(re.findall(r"training \d: step \d+, bits \w+", shown))
 
 
+@pytest.mark.slow
 def test_each_training_has_the_bits_of_one_process_whichever_loses_workers(job: TrainJob, tmp_path: Path):
     faults = fault([1], "forward", 3) + fault([0], "reduce", 6) + fault([2], "commit", 10)
     (tmp_path / "faults.toml").write_text(faults)
@@ -102,12 +103,10 @@ def test_trainings_shard_models_of_their_own_and_survive_failures(job: TrainJob)
     assert steps_gone_back_to(job, SHARDED="012") == [[], [], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("die", "settings", "gone_back"),
-    [
-        ("sharded 1", ["--checkpoint.every_steps=5"], [[4], [0], []]),
-        pytest.param("setup 1", [], [[], [], []], marks=pytest.mark.slow),
-    ],
+    [("sharded 1", ["--checkpoint.every_steps=5"], [[4], [0], []]), ("setup 1", [], [[], [], []])],
 )
 def test_a_failure_just_before_a_later_sharded_training_ends_no_job(job: TrainJob, die, settings, gone_back):
     environment = {"DIE": die, "MARKS": str(job.folder), "SHARDED": "012"}

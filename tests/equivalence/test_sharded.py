@@ -39,6 +39,7 @@ def told(what: str, folder: Path) -> list[str]:
     return alone("simple", f"--checkpoint.folder={folder}", "--checkpoint.every_steps=8")
 
 
+@pytest.mark.slow
 def test_a_sharded_model_has_the_bits_of_a_plain_one_and_goes_on_from_a_checkpoint(
     folder: Path, job: TrainJob, tmp_path: Path
 ):
@@ -96,6 +97,7 @@ def test_optimizers_of_whole_parameters_survive_failures_and_the_main_worker_sta
     assert sorted({*TOLD.findall(job.output(agent))}) == sorted(TOLD.findall(job.output(healthy))) != [], job.story()
 
 
+@pytest.mark.slow
 def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(job: TrainJob, tmp_path: Path):
     command, short = [SCRIPT, "partners"], {"STEPS": "6"}
     saving = [f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=4"]
@@ -113,12 +115,10 @@ def test_tensor_parallel_groups_resume_on_more_workers_and_survive_losses(job: T
     assert load_file(tmp_path / "model.safetensors")["layers.0.feed_forward.w2.weight"].shape == (32, 88)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "kills", "device"),
-    [
-        (4, "clip1:1 batch3:2 gather:0", "pretend"),
-        pytest.param(5, "clip3:1 batch4:2 save:4 full:3", "cpu", marks=pytest.mark.slow),
-    ],
+    [(4, "clip1:1 batch3:2 gather:0", "pretend"), (5, "clip3:1 batch4:2 save:4 full:3", "cpu")],
 )
 def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, device, job: TrainJob, tmp_path: Path):
     """Norms of their own, weights changed by hand, and whole weights and checkpoints behind the loop."""
@@ -180,15 +180,11 @@ with ew.join() as job:
 """
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["same shape"])
 @pytest.mark.parametrize(
     ("calls", "named"),
-    [
-        ("0,0,1", "01"),
-        pytest.param("2,0,0", "02", marks=pytest.mark.slow),
-        pytest.param("01,10,01", "01", marks=pytest.mark.slow),
-        pytest.param("0,01,0", "01", marks=pytest.mark.slow),
-    ],
+    [("0,0,1", "01"), ("2,0,0", "02"), ("01,10,01", "01"), ("0,01,0", "01")],
     ids=["same shape", "other shape", "other order", "one more"],
 )
 def test_workers_that_call_different_blocks_stop_and_name_both(calls, named, job: TrainJob, tmp_path: Path):

@@ -30,6 +30,7 @@ def bits_alone(folder: Path, settings: str) -> str:
     return result_in(folder)["bits"]
 
 
+@pytest.mark.slow
 def test_an_unedited_script_takes_compact_sums_and_so_do_a_new_worker_and_a_resumed_run(job: TrainJob):
     saving = "--checkpoint.every_steps=1 --checkpoint.keep=3 --checkpoint.folder=saved"
     output = run(job, settings=saving, ROOM="24.4", UNEDITED="1", DIE="step 2")

@@ -66,7 +66,7 @@ def train(
 @pytest.mark.parametrize(
     ("words", "die", "complete_at"),
     [
-        ("accelerate zero", "update 1 other, loss 4 main, state 6 other, end 8 other", "2 5 7"),
+        pytest.param("accelerate zero", "update 1 other, loss 4 main, state 6 other, end 8 other", "2 5 7", marks=slow),
         ("lightning full", "update 1 other, evaluation 3 main, loss 5 other, evaluation 9 other", "2 4 7"),
         pytest.param("accelerate fsdp1", "end 3 main, update 5 other, state 9 main", "4 7", marks=drawn),
         pytest.param("accelerate zero2", "saved 2 main, state 3 main, asked 6 main, saved 9 main", "3 4 7", marks=slow),

@@ -42,7 +42,8 @@ def run(job: TrainJob, workers: int, *settings: str, status: int = 0, restarts: 
     return job.output(agent)
 
 
-@pytest.mark.parametrize(("numerics", "most"), [pytest.param("exact", 1.45, marks=slow), ("compact", 1.15)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("numerics", "most"), [("exact", 1.45), ("compact", 1.15)])
 def test_it_nearly_fits_where_fsdp2_fits_and_waits_for_a_replacement_there(job: TrainJob, numerics: str, most: float):
     setting = f"--training.numerics={numerics}"
     output = run(job, 4, setting, FULL_AT="3", DIE="batch 3", **pretended.environment())
@@ -69,7 +70,8 @@ def test_survivors_save_if_no_replacement_comes(job: TrainJob):
     assert told("bits", alone(f"--checkpoint.resume={checkpoint}", **SMALL)) == told("bits", alone(**SMALL))
 
 
-@pytest.mark.parametrize("step", [3, pytest.param(1, marks=slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [3, 1])
 def test_an_error_of_the_script_in_an_interrupted_batch_costs_no_step(job: TrainJob, step: int):
     output = run(job, 3, DIE=f"batch {step}", PICKY="1", **SMALL)
     assert told("bits", output) == told("bits", alone(**SMALL))

@@ -48,6 +48,7 @@ def run(
     return job.output(agent)
 
 
+@pytest.mark.slow
 def test_snapshots_outlive_their_owners_whenever_these_die(job: TrainJob, tmp_path: Path):
     mishaps = "3:overwriting:2 5:backward:3 6:copied:0"
     saving = ["--checkpoint.every_steps=7", f"--checkpoint.folder={tmp_path / 'saved'}"]  # when no writer dies any more
@@ -145,6 +146,7 @@ def costs_of_step(job: TrainJob, node_size: int) -> dict[str, int]:
     return costs
 
 
+@pytest.mark.slow
 def test_within_a_node_gradients_travel_unrounded(job: TrainJob):
     costs = costs_of_step(job, node_size=2)
     batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
@@ -152,6 +154,7 @@ def test_within_a_node_gradients_travel_unrounded(job: TrainJob):
     assert costs["bytes of sends"] == batches * 4 * (elements // 2 + units), "the other's rows, and a weight"
 
 
+@pytest.mark.slow
 def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
     costs = costs_of_step(job, node_size=1)
     batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)

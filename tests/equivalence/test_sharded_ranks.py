@@ -21,6 +21,7 @@ def healthy(tmp_path_factory) -> dict[str, str]:
     return results
 
 
+@pytest.mark.slow
 def test_sums_that_get_other_scales_have_the_bits_of_batches_that_are_computed_again(healthy, tmp_path):
     output = run(tmp_path, script=SCRIPT, workers=2, ELASWAVE_WORKERS="3")
     assert results_in(output)["weights"] == healthy["weights"]
@@ -48,11 +49,8 @@ def test_without_a_replacement_such_a_script_saves_and_resumes_with_all_sums(hea
     assert results_in(resumed) == healthy, resumed
 
 
-@pytest.mark.parametrize(
-    "trouble",
-    [{"DIE": "epoch:1:6"}, pytest.param({"ELASWAVE_REPLAY_MODE": "2"}, marks=pytest.mark.slow)],
-    ids=["kill", "no replay"],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("trouble", [{"DIE": "epoch:1:6"}, {"ELASWAVE_REPLAY_MODE": "2"}], ids=["kill", "no replay"])
 def test_a_resume_in_a_later_epoch_has_all_sums(trouble, healthy, tmp_path):
     options = {"script": SCRIPT, "USES_TORCH": "1"}
     run(tmp_path, ELASWAVE_SETTINGS="--checkpoint.every_steps=4", **options)
@@ -63,6 +61,7 @@ def test_a_resume_in_a_later_epoch_has_all_sums(trouble, healthy, tmp_path):
     assert ("goes back to the checkpoint of step 4" in resumed) == ("DIE" in trouble), resumed
 
 
+@pytest.mark.slow
 def test_kills_change_no_bit_of_them(healthy, tmp_path):
     """The first one comes before any step, and the last one in the body that breaks out of the loop."""
     output = run(tmp_path, script=SCRIPT, DIE="batch:1:1,tail:0:4,batch:2:10")

@@ -46,6 +46,7 @@ def train(starter: Starter, folder: Path, kind: str, faults: str, die: str = "",
     return {step for step in range(1, 9) if sum(commit.step == step for commit in history.commits) < WORKERS}
 
 
+@pytest.mark.slow
 def test_within_the_batches_and_behind_them(starter, tmp_path):
     faults = fault([1], "forward", 4) + fault([2], "reduce", 7)
     assert train(starter, tmp_path, "plain", faults, die="update 6") == set()

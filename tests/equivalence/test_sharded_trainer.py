@@ -81,6 +81,7 @@ def check_against_one_process(warm: Starter, folder: Path, arguments: dict, die:
     return output
 
 
+@pytest.mark.slow
 def test_zero_survives_failures_before_in_and_after_its_steps(warm: Starter, tmp_path: Path):
     config = zero(3) | SECTIONS | {"wandb": {"enabled": True}}
     arguments = {"deepspeed": config, "eval_on_start": True, "load_best_model_at_end": True}
@@ -147,7 +148,7 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("case", only("LoRA in bf16, and an early stop", "DPO with a reference that follows", of=CASES))
+@pytest.mark.parametrize("case", only("LoRA in bf16, and an early stop", of=CASES))
 def test_a_recipe_survives_failures(case, warm: Starter, tmp_path: Path):
     arguments, die, variables = CASES[case]
     check_against_one_process(warm, tmp_path, arguments, die, **variables)
@@ -237,8 +238,9 @@ TRL_DEFAULTS = {
 }
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("case", only("GRPO with ZeRO-2 and LoRA", of=TRL_DEFAULTS))
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["GRPO with ZeRO-2 and LoRA"])
+@pytest.mark.parametrize("case", TRL_DEFAULTS)
 def test_with_the_defaults_of_trl_a_replacement_replays_few_steps(case, warm: Starter, tmp_path: Path):
     from support.trl_script import tiny_model
 

@@ -62,9 +62,8 @@ def run_resumed(job, script, workers, variables, restarts=100):
     return job.ended(agent), job.output(agent)
 
 
-@pytest.mark.parametrize(
-    "names", [QUICK_CASES, pytest.param([name for name in CASES if name not in QUICK_CASES], marks=slow)]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("names", [QUICK_CASES, [name for name in CASES if name not in QUICK_CASES]])
 def test_a_resumed_run_has_the_same_bits_and_replays_only_what_it_must(names, tmp_path):
     done = warm.run([replay_cases.__file__, str(tmp_path), *names], timeout_s=280)
     assert done.returncode == 0, done.stderr
@@ -79,7 +78,8 @@ def test_a_resumed_run_has_the_same_bits_and_replays_only_what_it_must(names, tm
         assert "as c changes all the time" in outcomes["generator"]["trained"]
 
 
-@pytest.mark.parametrize("workers", [0, pytest.param(2, marks=slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [0, 2])
 def test_a_resumed_run_whose_first_step_differs_replays_all_steps(workers, job: TrainJob, tmp_path: Path):
     script, expected = trained(tmp_path, UNSEEN.script())
     status, shown = run_resumed(job, script, workers, resuming(tmp_path))
@@ -254,10 +254,9 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
     assert max(late, late_worker) <= 150
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(
-    ("form", "epoch_steps"), [("next", 48), pytest.param("next", 16, marks=slow), pytest.param("for", 48, marks=slow)]
-)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["next-48"])
+@pytest.mark.parametrize(("form", "epoch_steps"), [("next", 48), ("next", 16), ("for", 48)])
 def test_a_ranks_replacement_replays_as_few_steps_late_as_early(form, epoch_steps, new_job, tmp_path: Path):
     """Also if the script takes its batches by `next`, within two loops over ranges."""
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from support import given_times
 from support.training import MiniJob, Starter, digests, fault, wait_until
 
@@ -16,6 +17,7 @@ HOLD = 0
 """Number of the fault that holds the survivor, so that it does not finish before the first replacement comes."""
 
 
+@pytest.mark.slow
 def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, folder: Path, tmp_path: Path) -> None:
     with MiniJob(starter, tmp_path / "one", workers=1, steps=STEPS) as job:
         reference = digests(job.wait())

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from support.training import MiniJob, Starter, digests
 
 SCRIPT = """
@@ -30,6 +31,7 @@ with ew.join() as job:
 """
 
 
+@pytest.mark.slow
 def test_a_job_recovers_and_trains_while_its_run_folder_stalls(starter: Starter, tmp_path: Path):
     """The stall ends only after the last step."""
     (tmp_path / "script.py").write_text(SCRIPT)

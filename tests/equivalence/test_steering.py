@@ -39,8 +39,8 @@ def run(folder: Path, framework: str, use: str, *, fails: bool = False, workers:
         )
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("framework", only("accelerate", "lightning", of=FRAMEWORKS))
+@pytest.mark.draw(1, always=["accelerate"])
+@pytest.mark.parametrize("framework", only("lightning", of=FRAMEWORKS))
 def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_same_bits(framework, tmp_path):
     healthy = run(tmp_path / "healthy", framework, "plateau")
     ended = run(tmp_path / "ended", framework, "plateau", fails=True, DIE="batch:6")
@@ -51,8 +51,9 @@ def test_a_job_whose_scheduler_follows_a_collective_saves_and_resumes_with_the_s
     assert resumed.digests[16] == healthy.digests[16]
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("framework", only("accelerate", of=FRAMEWORKS))
+@pytest.mark.slow
+@pytest.mark.draw(2)
+@pytest.mark.parametrize("framework", FRAMEWORKS)
 def test_a_job_that_only_logs_it_shrinks(framework, tmp_path):
     shrunk = run(tmp_path / "shrunk", framework, "log", DIE="batch:6")
     assert "goes on without rank 1" in shrunk.output
@@ -67,7 +68,7 @@ def test_a_job_that_has_shrunk_before_the_first_such_collective_ends_there(tmp_p
     assert ended.resuming, ended.output
 
 
-@pytest.mark.parametrize("kill", ["tail:6", "epoch:9"])
+@pytest.mark.parametrize("kill", only("tail:6", of=["tail:6", "epoch:9"]))
 def test_a_rank_that_fails_outside_of_its_batch_keeps_its_counters_and_names_its_sums(kill, tmp_path):
     ended = run(tmp_path / "ended", "accelerate", "plateau", fails=True, DIE=kill)
     assert re.search(r"may lack what a rank has changed of \S*total behind", ended.output), ended.output

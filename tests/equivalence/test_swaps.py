@@ -30,6 +30,7 @@ def test_in_every_part_of_a_step(starter, folder, reference, stages, parts, mode
     assert {event["choice"] for event in events if event["kind"] == Kind.RECOVERY and event["lost"]} == {"swap"}
 
 
+@pytest.mark.slow
 def test_survivors_send_no_snapshot_that_its_holder_has(starter, folder, reference):
     """At the vote all snapshots are complete. With one for each shard, only the victim's neighbour sends again."""
     trained, events = with_standbys(starter, folder, fault([1], "vote", 4), "--snapshot.copies=1")

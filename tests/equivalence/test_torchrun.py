@@ -216,6 +216,7 @@ OWN = [
 ]
 
 
+@pytest.mark.slow
 def test_a_script_of_ones_own_survives_a_kill(job: TrainJob, tmp_path: Path):
     """Though somebody edits it while the job runs."""
     alone, script = TrainJob(tmp_path / "alone"), tmp_path / "mine.py"
@@ -250,6 +251,7 @@ def test_a_job_that_is_short_of_workers_says_so_and_goes_on_with_more(job: Train
     assert {len(mine) for mine in job.micro_batches()} == {4}, "no step was done by one alone"
 
 
+@pytest.mark.slow
 def test_workers_that_do_not_fit_are_told_why_and_the_others_go_on(job: TrainJob, unharmed: dict[int, str]):
     good = job.torchrun(1, "1:8")
     other_torch = [str(ROOT / "tests/support/other_torch.py"), "--config", str(job.config)]

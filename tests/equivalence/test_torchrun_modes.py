@@ -1,8 +1,10 @@
 """On a torch without what we build on, a job survives a kill under torchrun, too."""
 
+import pytest
 from support.torchrun_job import ROOT, TrainJob
 
 
+@pytest.mark.slow
 def test_another_torch_gets_supervisors_and_is_told_what_it_lacks(job: TrainJob, unharmed: dict[int, str]):
     agent = job.start(
         [

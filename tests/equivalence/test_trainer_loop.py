@@ -51,14 +51,12 @@ def test_hooks_run_as_often_in_the_same_order_and_with_the_same_counters_as_unde
         assert hooks_in(folder, case) == hooks_in(tmp_path / "stock", case), case
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kills",
     [
         {"substeps": [1, "compute_loss"]},
-        pytest.param(
-            {"plain": [0, "compute_loss"], "substeps": [0, "on_substep_end"], "gathers": [1, "compute_loss"]},
-            marks=pytest.mark.slow,
-        ),
+        {"plain": [0, "compute_loss"], "substeps": [0, "on_substep_end"], "gathers": [1, "compute_loss"]},
     ],
 )
 def test_kills_change_no_bit(healthy, kills, tmp_path):
@@ -79,6 +77,7 @@ def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, tmp_path
     assert run(tmp_path / "larger", 3, case, SHARDED="1", ELASWAVE_WORKERS="2") == sharded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("case", "kills", "step"), [("iterator", {}, 2), ("file", {"file": [1, "compute_loss"]}, 3)])
 def test_carried_state_is_refused_before_a_batch_of_another_rank_counts(case, kills, step, tmp_path):
     with pytest.raises(AssertionError, match="different gradients when the same batch is computed twice"):

@@ -41,6 +41,7 @@ def checkpoints_in(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.glob("out/checkpoint-*"))
 
 
+@pytest.mark.slow
 def test_a_stopped_job_resumes_on_fewer_workers_and_saves_what_from_pretrained_loads(warm, tmp_path: Path):  # noqa: F811
     from transformers import AutoModelForCausalLM
 
@@ -92,6 +93,7 @@ def test_adapters_resume_only_on_the_weights_that_they_were_trained_with(warm, t
         resume(warm, tmp_path / "refused", arguments, 1, PRETRAINED=str(tmp_path / "other"))
 
 
+@pytest.mark.slow
 def test_shards_that_a_failure_has_cost_are_written_at_the_next_step(warm, tmp_path: Path):  # noqa: F811
     arguments = {"fsdp": True, "save_steps": 3, "max_steps": 8}
     expected = weights_and_loss(train(warm, tmp_path / "alone", arguments, 1))

@@ -20,6 +20,7 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> History
         return job.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("phases", "mode"),
     [(("backward", "commit"), "state"), (("vote", "snapshot"), "state"), (("step", "snapshot"), "gradient")],

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from support.combinations import every_second
 from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.engines.layers.planner.plan import PASSES
@@ -29,14 +28,10 @@ def share(starter: Starter, folder: Path, reference: dict[int, str], faults: str
     return one.recomputed_share
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["forward-2", "reduce-1"])
 @pytest.mark.parametrize(
-    ("phase", "nth"),
-    [
-        ("forward", 2),
-        ("reduce", 1),
-        *(pytest.param(*one, marks=pytest.mark.slow) for one in [("forward", 1), ("backward", 2), ("vote", 1)]),
-    ],
+    ("phase", "nth"), [("forward", 2), ("reduce", 1), ("forward", 1), ("backward", 2), ("vote", 1)]
 )
 def test_of_equal_workers_only_the_victims_share_is_computed_again(
     starter: Starter, folder: Path, reference: dict[int, str], phase: str, nth: int
@@ -45,9 +40,11 @@ def test_of_equal_workers_only_the_victims_share_is_computed_again(
     assert found == pytest.approx(VICTIMS_SHARE)
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize("schedule", every_second(["1f1b", "gpipe", "1f1b-split"]))
-@pytest.mark.parametrize(("place", "victim"), every_second([("backward", 4), ("reduce", 1)], [0, 1]))
+@pytest.mark.slow
+@pytest.mark.draw(2, each="place")
+@pytest.mark.parametrize("schedule", ["1f1b", "gpipe", "1f1b-split"])
+@pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.parametrize("place", [("backward", 4), ("reduce", 1)])
 def test_in_a_pipeline_its_neighbours_fill_it_again(
     starter: Starter, folder: Path, reference: dict[int, str], schedule: str, place: tuple[str, int], victim: int
 ) -> None:

@@ -67,7 +67,7 @@ def check_healed(job: TrainJob, shown: str, workers_left: int = 2) -> None:
     assert len({commit.worker_id for commit in history.commits if commit.step == 24}) == workers_left
 
 
-@pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
+@pytest.mark.parametrize("more", [{}, pytest.param({"SHARDED": "1"}, marks=pytest.mark.slow)])
 def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job: TrainJob):
     """The script decides by its losses, and keeps neither these nor the best one."""
     shown = train(job, [wrong(0, 15)], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", **more)
@@ -88,6 +88,7 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
     assert "cpu excluded: data corruption" in console.file.getvalue()
 
 
+@pytest.mark.slow
 def test_checked_steps_need_no_more_memory_than_others(job: TrainJob):
     """With one batch for each worker, and with two; steps that are powers of two compute a batch twice in any case."""
     agent = job.torchrun(2, command=[str(ROOT / "tests/support/counting_script.py")])
@@ -108,6 +109,7 @@ def test_a_wrong_step_of_the_optimizer_never_counts(job: TrainJob):
     assert not job.history().went_back
 
 
+@pytest.mark.slow
 def test_holders_of_copies_outvote_a_wrong_optimizer_and_the_job_goes_back(job: TrainJob):
     faults = [wrong(1, 15, operations="optimizer")]
     shown = train(job, faults, "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", SHARDED="1")
@@ -144,6 +146,7 @@ def test_of_tensor_parallel_partners_the_faulty_one_is_named(job: TrainJob, tmp_
     assert bits(shown) == expected != []
 
 
+@pytest.mark.slow
 def test_a_worker_whose_burn_in_is_wrong_does_not_join(job: TrainJob):
     shown = train(job, [], HABIT="faulty")
     check_healed(job, shown)
@@ -274,11 +277,12 @@ def test_a_worker_whose_sums_are_wrong_leaves(more, job: TrainJob):
     check_healed(job, shown)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("habit", "cause", "text"),
     [
         ("main", "script", "does something else there, first in aten.mul.Tensor at wrong_script.py"),
-        pytest.param("noisy", "kernel", "not deterministic", marks=slow),
+        ("noisy", "kernel", "not deterministic"),
     ],
 )
 def test_nobody_leaves_for_what_the_script_does(habit, cause, text, job: TrainJob):
@@ -340,11 +344,12 @@ SAVES = "--checkpoint.every_steps=2"
 HOLDERS_STEP = "--snapshot.mode=gradient"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "settings", "fault", "what", "first_wrong"),
     [
-        pytest.param(3, [], "step = 1", "gradients", 1, marks=slow),
-        pytest.param(6, [SAVES, EACH_STEP, "--parallelism.stages=2"], "step = 15", "gradients", None, marks=slow),
+        (3, [], "step = 1", "gradients", 1),
+        (6, [SAVES, EACH_STEP, "--parallelism.stages=2"], "step = 15", "gradients", None),
         (3, [SAVES, HOLDERS_STEP], 'step = 14\noperations = "optimizer"', "weights", 14),
     ],
 )

@@ -86,6 +86,7 @@ def test_a_script_ends_as_with_deepspeed_although_workers_are_killed(stage, warm
     assert any("average" in line and "checkpoints lack" in line for line in output.splitlines())
 
 
+@pytest.mark.slow
 def test_all_workers_start_from_the_weights_of_rank_0(warm: Starter, tmp_path: Path):
     arguments = {"stage": 2, "plain": True}
     by_rank = "for weight in model.parameters(): weight.data += int(os.environ['RANK'])"

@@ -16,6 +16,7 @@ def figures(result: dict, contender: str, among: str = "contenders") -> dict[str
     return {name: values["median"] for name, values in result[among][contender].items()}
 
 
+@pytest.mark.slow
 def test_a_sharded_model_is_recorded_down_to_its_exchanges(capsys: pytest.CaptureFixture[str]):
     job = "--model tiny --workers 4 --per-node 1 --pcie 1M"
     result = bench(capsys, f"{job} --recompute none --numerics exact")

@@ -7,7 +7,8 @@ import pytest
 from support.launch_job import ToyJob
 
 
-@pytest.mark.parametrize("workers", [2, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [2, 1])
 def test_a_rank_is_coming_until_its_restarts_are_used_up(job: ToyJob, workers: int):
     environment = {"TOY_COMING": "1", "ELASWAVE_SPARES": "0"}
     agents = [job.torchrun(workers, "2", restarts=1, environment=environment) for _ in range(2)]

@@ -10,6 +10,7 @@ from elaswave.lab.simulator.pipeline import Grid, Overheads
 GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", list(Schedule))
 def test_as_long_as_simulated_and_with_the_same_losses(schedule: Schedule) -> None:
     rows = emulate(GRID, [1], schedule, Overheads(message=0.25, update=1.0))

@@ -71,6 +71,7 @@ def test_large_tensors_are_gathered_in_a_ring(monkeypatch):
     assert max(results_of(body, transport="mixed")) <= tree.CHILDREN_MAX + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_shards", [SIZE, SIZE // 2, 2])
 def test_the_rows_of_a_saved_tensor_reach_the_first_member_along_the_tree(num_shards):
     def body(me: Rank):
@@ -88,6 +89,7 @@ def test_the_rows_of_a_saved_tensor_reach_the_first_member_along_the_tree(num_sh
     assert max(results_of(body)) <= tree.CHILDREN_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["auto", "tcp"])
 def test_any_two_reach_each_other_whoever_begins(transport):
     pairs = [random.Random(seed).sample(range(SIZE), 2) for seed in range(150)]
@@ -110,6 +112,7 @@ def test_any_two_reach_each_other_whoever_begins(transport):
     assert results_of(body, transport=transport) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1, SIZE - 1])
 def test_survivors_agree_in_a_new_tree(victim):
     def body(me: Rank):

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from support.launch_job import ToyJob
 
 from elaswave.base.formatting import duration
@@ -29,6 +30,7 @@ def launch(job: ToyJob, *arguments: str, settings: str = "") -> subprocess.Popen
     return job.start([sys.executable, "-c", LAUNCH, str(config), *arguments])
 
 
+@pytest.mark.slow
 def test_runs_to_the_end_through_a_lost_worker_and_a_lost_agent(job: ToyJob):
     command = launch(job, "--workers", "3", "--agents", "2")
     pids = job.wait_joined(range(3))
@@ -56,6 +58,7 @@ def _parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
+@pytest.mark.slow
 def test_sigint_lets_the_workers_leave(job: ToyJob):
     command = launch(job, "--workers", "2")
     pids = job.wait_joined(range(2))
@@ -76,6 +79,7 @@ def test_workers_die_with_a_killed_launcher(job: ToyJob):
         job.wait_dead(pid)
 
 
+@pytest.mark.slow
 def test_too_few_workers_wait_and_then_say_so(job: ToyJob):
     command = launch(job, "--workers", "1", settings="min_workers = 2\nwait_for_workers_s = 2.0\n")
     assert job.ended(command) == 1
@@ -105,6 +109,7 @@ with ew.join() as job:
 """
 
 
+@pytest.mark.slow
 def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     script, faults = job.folder / "my train.py", job.folder / "faults.toml"
     script.write_text(SCRIPT)
@@ -125,6 +130,7 @@ def test_a_script_runs_with_its_own_arguments_and_loses_a_worker(job: ToyJob):
     assert re.search(r"elaswave: finished; see: \S*elaswave report runs/", shown)
 
 
+@pytest.mark.slow
 def test_a_script_that_imports_elaswave_and_joins_no_job_is_told_so(job: ToyJob):
     (job.folder / "alone.py").write_text("import elaswave\n")
     command = job.start([sys.executable, "-m", "elaswave.cli.main", "run", "--workers", "2", "alone.py"], FORKED)

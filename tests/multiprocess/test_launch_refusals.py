@@ -3,11 +3,13 @@
 import os
 import signal
 
+import pytest
 from support.launch_job import ToyJob
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1",)
 
 
+@pytest.mark.slow
 def test_nodes_that_do_not_fit_are_refused_once_and_the_others_go_on(job: ToyJob):
     good = job.torchrun(1, "1:8", options=FAST)
     pid = job.wait_joined([0])[0]

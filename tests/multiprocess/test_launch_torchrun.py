@@ -31,6 +31,7 @@ def is_spare(event: Event) -> bool:
     return event["event"] == "started" and event["spare"]
 
 
+@pytest.mark.slow
 def test_one_node_replaces_only_the_dead_worker(job: ToyJob, tmp_path: Path):
     agent = job.torchrun(4, options=[*FAST, "--tee=3"])
     first = job.wait_joined(range(4))
@@ -78,6 +79,7 @@ def test_a_spare_takes_over_and_another_is_made(job: ToyJob):
     assert f"toy of rank 1 with pid {spare} is in" in job.output(agent)
 
 
+@pytest.mark.slow
 def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     last = job.folder / "last"
     agent = job.torchrun(1, options=FAST, environment={"ELASWAVE_SPARES": "1", "TOY_STAYS": str(last)})
@@ -90,6 +92,7 @@ def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     assert "spares end before" not in job.output(agent)
 
 
+@pytest.mark.slow
 def test_nodes_are_lost_leave_and_come_late(job: ToyJob):
     primary = job.torchrun(2, "2:8", options=FAST)
     job.wait(lambda event: event["event"] == "started")
@@ -122,6 +125,7 @@ def test_nodes_are_lost_leave_and_come_late(job: ToyJob):
     assert job.ended(other) == 0
 
 
+@pytest.mark.slow
 def test_agents_of_one_worker_configured_by_environment_alone(job: ToyJob):
     pet = {
         "PET_RDZV_BACKEND": "elaswave",
@@ -145,6 +149,7 @@ def test_agents_of_one_worker_configured_by_environment_alone(job: ToyJob):
     assert [job.ended(agent) for agent in agents] == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_a_node_that_hung_comes_back_as_a_new_one(job: ToyJob):
     agents = []
     for count in range(3):

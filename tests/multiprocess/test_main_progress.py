@@ -44,6 +44,7 @@ class Worker:
         self.section += 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("main", [0, INNER, SIZE - 1])
 def test_those_that_ask_pass_after_the_task_of_the_main_worker(main, tmp_path):
     def body(me: Rank):

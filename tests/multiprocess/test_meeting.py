@@ -62,6 +62,7 @@ def gather(meetings, rank):
     return [value[0] for value in values]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "transport"), [(1, "auto"), (3, "auto"), (12, "mixed"), (SIZE, "tcp")])
 def test_all_have_come_when_one_passes(size, transport, tmp_path):
     def body(me: Rank):
@@ -75,6 +76,7 @@ def test_all_have_come_when_one_passes(size, transport, tmp_path):
         assert max(map(ranks.result, range(size))) == (tree.CHILDREN_MAX if size == SIZE else size - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victims", [[0], [INNER], [SIZE - 1], [0, INNER]], ids=str)
 def test_survivors_pass_without_those_that_never_come(victims, tmp_path):
     def body(me: Rank):
@@ -129,6 +131,7 @@ def test_survivors_gather_the_same_values_at_whichever_message_a_worker_fails(se
     assert all({*senders} >= {*survivors} for senders in first)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("afterwards", ["barrier", "gather", "training", "end"])
 def test_those_that_a_failure_cuts_off_from_the_release_follow_the_others(afterwards, tmp_path):
     cut_off = tree.position_of(INNER, SIZE).children

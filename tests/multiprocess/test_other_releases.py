@@ -4,6 +4,7 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
+import pytest
 from support.launch_job import ToyJob
 from support.warm import TESTS
 
@@ -30,6 +31,7 @@ def install_changed(file: str, old: str, new: str, folder: Path) -> None:
     copy.write_text(installed.read_text().replace(old, new))
 
 
+@pytest.mark.slow
 def test_a_script_falls_back_and_one_line_names_the_release(job: ToyJob):
     packages = job.folder / "site-packages"
     install_changed("accelerate/accelerator.py", "self._optimizers", "self._optimizers_renamed", packages)

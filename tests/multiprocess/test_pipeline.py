@@ -35,6 +35,7 @@ def body(stages: int, schedule: str):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "stages", "schedule", "transport"),
     [(2, 2, "1f1b-split", "shm"), (3, 3, "1f1b", "tcp"), (3, 2, "1f1b-split", "mixed"), (5, 5, "gpipe", "shm")],

@@ -55,15 +55,16 @@ def run(job, condition, failure=RAISE, options=(), refused=False, **variables):
     return job.ended(agent, timeout_s=200), job.output(agent)
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(3)
 @pytest.mark.parametrize(
     ("step", "failure", "options", "error"),
     [
         (2, RAISE, [], "KeyError: 'unforeseen'"),
-        slow(0, RAISE, ["--max-restarts=0"], "KeyError: 'unforeseen'"),
-        slow(1, "os.abort()", [], "SIGABRT"),
+        (0, RAISE, ["--max-restarts=0"], "KeyError: 'unforeseen'"),
+        (1, "os.abort()", [], "SIGABRT"),
         (1, "accelerator.backward(model(x).sum()); optimizer.step(); raise SystemExit(3)", [], "exit code 3"),
-        slow(1, "os._exit(3)", [], "exit code 3"),
+        (1, "os._exit(3)", [], "exit code 3"),
     ],
 )
 def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, error, job: ToyJob):
@@ -78,7 +79,8 @@ def catching_refusal(handler):
     return f"exec({code!r})"
 
 
-@pytest.mark.parametrize(("step", "chosen_status"), [(1, 1), slow(0, 0)])
+@pytest.mark.slow
+@pytest.mark.parametrize(("step", "chosen_status"), [(1, 1), (0, 0)])
 def test_a_script_that_catches_a_refusal_falls_back_and_is_told_why(step, chosen_status, job: ToyJob):
     status, shown = run(job, f"step == {step}", catching_refusal(f"raise SystemExit({chosen_status})"))
     assert (status, shown.count("stock: 2")) == (0, 2), shown
@@ -120,6 +122,7 @@ print("has caught all")
 """
 
 
+@pytest.mark.slow
 def test_a_worker_that_catches_the_end_of_its_job_waits_for_no_successor(job: ToyJob):
     (job.folder / "script.py").write_text(CATCHES_THE_END)
     agent = job.torchrun(2, command=["script.py"], environment={"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"})
@@ -136,6 +139,7 @@ FAILS_ONCE_THEN_REFUSES = (
 )
 
 
+@pytest.mark.slow
 def test_errors_before_a_fallback_do_not_fail_the_script_that_finishes(job: ToyJob):
     status, shown = run(job, "is_elastic", FAILS_ONCE_THEN_REFUSES, ELASWAVE_SPARES="0")
     assert (status, "unforeseen" in shown, shown.count(AGAIN), shown.count("stock: 2")) == (0, True, 1, 2), shown

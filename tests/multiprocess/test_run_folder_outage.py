@@ -65,7 +65,8 @@ def start(job: ToyJob, script: str, *options: str):
     return job.start(command, {"PYTHONPATH": paths, "ELASWAVE_FORK_SERVER": "1"})
 
 
-@pytest.mark.parametrize("kind", ["fails", pytest.param("stalls", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["fails", "stalls"])
 def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     launcher = start(job, PLAIN.format(kind=kind), "--workers=1")
     job.wait_until((job.folder / "ready").exists)
@@ -78,11 +79,9 @@ def test_a_script_with_its_own_processes_restarts_and_stops(kind, job: ToyJob):
     assert "ended with an error:" in shown, "the agent has got the worker's report"
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(
-    ("first_step", "victim", "spares"),
-    [(1, 1, 0), pytest.param(3, 1, 1, marks=pytest.mark.slow), pytest.param(3, 0, 0, marks=pytest.mark.slow)],
-)
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["1-1-0"])
+@pytest.mark.parametrize(("first_step", "victim", "spares"), [(1, 1, 0), (3, 1, 1), (3, 0, 0)])
 def test_survivors_live_on_and_a_replacement_waits_for_the_storage(first_step, victim, spares, job: ToyJob):
     launcher = start(job, LOOP.format(first_step=first_step, victim=victim), "--workers=2", f"--spares={spares}")
     job.wait_until(lambda: (job.folder / "ready").exists() or "wait for a new main worker" in job.output(launcher))

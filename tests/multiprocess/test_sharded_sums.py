@@ -64,6 +64,7 @@ def run(grid, faulty=None):
     return totals, max(sizes), wrong_shares(*zip(*digests, strict=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grid", [Grid(1, 3), Grid(2, 3), Grid(5, 2), Grid(3, 1), Grid(2, 2, 2)], ids=str)
 def test_every_replica_has_the_exact_sums_of_its_rows(grid):
     totals, largest_buffer, suspects = run(grid)

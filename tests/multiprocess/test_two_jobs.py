@@ -4,6 +4,7 @@ import os
 import signal
 import socket
 
+import pytest
 from support.launch_job import ToyJob
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1",)
@@ -25,6 +26,7 @@ def test_a_second_start_is_refused_before_its_workers_start(job: ToyJob):
     assert job.ended(first) == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_was_killed_is_replaced_though_the_job_is_full(job: ToyJob):
     first, second = (job.torchrun(1, "2", options=FAST) for _ in range(2))
     job.wait_joined(range(2))

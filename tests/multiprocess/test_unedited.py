@@ -141,6 +141,7 @@ def test_a_script_that_loses_processes_leaves_the_same_snapshot(job: ToyJob):
     assert "Traceback" not in shown, "those that miss a process are not what went wrong"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("begin", "number", "left"),
     [(start, signal.SIGTERM, "saved"), (start_command, signal.SIGINT, "interrupted"), (start, signal.SIGKILL, None)],
@@ -165,9 +166,9 @@ def test_a_signal_reaches_the_script(begin, number, left, job: ToyJob):
         ),
         ("import sys\nsys.exit(3)", 3, "error: exit code 3"),
         (REFUSED, 0, "processes: 2 restarts: 0"),
-        (COUNTS, 0, AGAIN),
-        (AHEAD, 0, AGAIN),
-        (BY_RANGE, 0, "updates: 6"),
+        pytest.param(COUNTS, 0, AGAIN, marks=pytest.mark.slow),
+        pytest.param(AHEAD, 0, AGAIN, marks=pytest.mark.slow),
+        pytest.param(BY_RANGE, 0, "updates: 6", marks=pytest.mark.slow),
     ],
     ids=["raises", "exits", "refused", "refused later", "refused at once", "steps by range"],
 )
@@ -252,7 +253,8 @@ print("steps:", job.step)
 }
 
 
-@pytest.mark.parametrize("kind", ["accelerate", pytest.param("a loop of its own", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["accelerate", "a loop of its own"])
 def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, job: ToyJob):
     agent = start(job, f"import elaswave, torch{NAMING_SCRIPTS[kind]}")
     assert job.ended(agent, timeout_s=200) == 0, job.story()
@@ -260,6 +262,7 @@ def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, j
     assert ("starts as an elastic job" in job.output(agent)) is (kind != "a loop of its own")
 
 
+@pytest.mark.slow
 def test_a_script_without_torch_is_told_that_each_process_runs_alone(job: ToyJob):
     command = start_command(job, "print('trained')")
     assert job.ended(command) == 0, job.story()

@@ -19,11 +19,11 @@ def commit_of(root: Path) -> str:
 
 
 def not_drawn(items: Sequence[pytest.Item], seed: str, arguments: Sequence[str]) -> set[pytest.Item]:
-    """Return the cases that a run leaves out. A case of CI always runs, and so does one that the arguments name."""
+    """Return the cases that a run leaves out. None is of CI, or named by the marker's `always` or by the arguments."""
     pools: dict[tuple[str, str, int], list[pytest.Item]] = {}
     for item in items:
         marker = item.get_closest_marker("draw")
-        if marker and item.get_closest_marker("slow"):
+        if marker and item.get_closest_marker("slow") and item.callspec.id not in marker.kwargs.get("always", ()):
             each = marker.kwargs.get("each")
             value = repr(item.callspec.params[each]) if each else ""
             pools.setdefault((item.nodeid.partition("[")[0], value, marker.args[0]), []).append(item)

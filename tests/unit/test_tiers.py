@@ -41,24 +41,27 @@ def test_every_tier_has_a_budget_of_jobs():
 
 def case(name: str, *, is_slow: bool = True, **parameters):
     """A case of a test that draws two of its slow cases for each engine."""
-    markers = {"draw": pytest.mark.draw(2, each="engine").mark, "slow": pytest.mark.slow.mark if is_slow else None}
+    markers = {
+        "draw": pytest.mark.draw(2, each="engine", always=["loop-pinned"]).mark,
+        "slow": pytest.mark.slow.mark if is_slow else None,
+    }
     item = mock.Mock(nodeid=f"test_a.py::test_it[{name}]", get_closest_marker=markers.get)
-    item.name, item.callspec.params = f"test_it[{name}]", parameters
+    item.name, item.callspec.id, item.callspec.params = f"test_it[{name}]", name, parameters
     return item
 
 
 def test_a_seed_draws_the_same_slow_cases_each_time_and_other_seeds_draw_the_others():
     pool = [case(f"{engine}-{seed}", engine=engine) for engine in ("loop", "pipeline") for seed in range(5)]
-    in_ci = case("loop-ci", is_slow=False, engine="loop")
+    fixed = {case("loop-ci", is_slow=False, engine="loop"), case("loop-pinned", engine="loop")}
 
     def drawn(seed, *arguments):
-        return {in_ci, *pool} - draws.not_drawn([in_ci, *pool], seed, arguments)
+        return {*fixed, *pool} - draws.not_drawn([*fixed, *pool], seed, arguments)
 
     assert drawn("a") == drawn("a")
-    assert Counter(item.callspec.params["engine"] for item in drawn("a") - {in_ci}) == {"loop": 2, "pipeline": 2}
+    assert Counter(item.callspec.params["engine"] for item in drawn("a") - fixed) == {"loop": 2, "pipeline": 2}
     by_seed = [drawn(str(seed)) for seed in range(20)]
-    assert set.intersection(*by_seed) == {in_ci}
-    assert set.union(*by_seed) == drawn("all") == {in_ci, *pool}
+    assert set.intersection(*by_seed) == fixed
+    assert set.union(*by_seed) == drawn("all") == {*fixed, *pool}
     assert all(item in drawn("a", f"tests/{item.nodeid}") for item in pool)
 
 
