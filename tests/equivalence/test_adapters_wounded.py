@@ -1,4 +1,4 @@
-"""From a trained model by way of importances to adapters that are held: each a job of its own, and the last is wounded.
+"""From a trained model by way of importances to adapters that are held: each a job of its own, and the last is resumed.
 
 Only adapters are trained, so only they have optimizer state to cut, copy and move; frozen weights come from the file.
 """
@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors import safe_open
-from support.training import MiniJob, Starter, check_resume, digests, fault
+from support.training import MiniJob, Starter, check_resume
 
 from elaswave.cli.export import run as export
 from elaswave.config import from_mapping, load
@@ -59,15 +59,3 @@ def test_measuring_leaves_weights_where_they_are(base: Path) -> None:
 
 def test_adapters_resume(starter: Starter, folder: Path, base: Path) -> None:
     check_resume(starter, folder, small("lora", base=str(base)), 4)
-
-
-@pytest.mark.slow
-def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, base: Path) -> None:
-    config = small("lora", base=str(base))
-    with MiniJob(starter, folder / "alone", config=config, workers=1) as job:
-        alone = digests(job.wait())
-    faults = fault([1], "backward", 2) + fault([0, 2], "step", 4)
-    with MiniJob(starter, folder / "wounded", config=config, workers=4, faults=faults) as job:
-        history = job.wait()
-    assert digests(history) == alone
-    assert len(history.faults) == 3

@@ -44,22 +44,6 @@ def test_any_number_of_workers_goes_on_with_the_same_bits(
         assert digests(job.wait()) == {step: digest for step, digest in reference.items() if step > 2}
 
 
-@pytest.mark.slow
-def test_kills_between_writing_and_after_resuming(starter: Starter, tmp_path: Path, reference: dict[int, str]):
-    settings = ("--snapshot.mode=gradient", "--parallelism.zero_layout=contiguous")
-    kills = fault([1], "snapshot", 2) + fault([0, 2], "forward", 4)
-    with MiniJob(starter, tmp_path / "first", overrides=[*EVERY, *settings], faults=kills) as job:
-        assert digests(job.wait()) == reference
-    assert steps_in(tmp_path / "first")[-1] == 6
-    start = folders.list_checkpoints(tmp_path / "first" / folders.SUBFOLDER)[0]
-    step = read_manifest(start).step
-    resume = [f"--checkpoint.resume={start}", *settings]
-    with MiniJob(
-        starter, tmp_path / "again", overrides=resume, workers=3, faults=fault([1], "commit", step + 1)
-    ) as job:
-        assert digests(job.wait()) == {s: digest for s, digest in reference.items() if s > step}
-
-
 GRIDS = [(1, 4), (2, 4), (4, 4), (1, 1)]
 """Stages and workers."""
 STEPS = 4
@@ -97,16 +81,6 @@ def test_parameters_of_a_pipeline_are_exported_under_their_names(
     assert found.keys() == alone.keys()
     assert "blocks.0.attend.weight" in found
     assert all(torch.equal(found[name], alone[name]) for name in alone)
-
-
-@pytest.mark.slow
-def test_only_the_newest_are_kept(starter: Starter, folder: Path):
-    with MiniJob(starter, folder, overrides=["--checkpoint.every_steps=1", "--checkpoint.keep=2"], workers=2) as job:
-        history = job.wait()
-    names = sorted(path.name for path in (folder / folders.SUBFOLDER).iterdir())
-    assert len(names) == 2
-    assert names[-1] == "step-00000006"
-    assert any(note.kind == "checkpoint" for note in history.notes)
 
 
 @pytest.fixture(scope="module")

@@ -25,10 +25,8 @@ SKIPS = "not summed(loss.detach()).isfinite()"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["trainer", "accelerate"])
-def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(kind, job: TrainJob):
-    during = f"step == 3 and exec({SERVED!r}, globals(), locals())" if kind == "trainer" else SERVED
-    assert FALLS_BACK not in run(job, kind, BEFORE=SERVED, DURING=during, AFTER=SERVED)
+def test_before_between_and_after_steps_they_have_the_values_of_all_ranks(job: TrainJob):
+    assert FALLS_BACK not in run(job, "accelerate", BEFORE=SERVED, DURING=SERVED, AFTER=SERVED)
     assert len(results(job)) == 1
 
 

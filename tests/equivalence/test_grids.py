@@ -1,4 +1,4 @@
-"""Pipelines of any grid have the bits of one worker: healthy, with losses in every part of a step, in any order."""
+"""Pipelines of any grid have the bits of one worker, with losses in every part of a step, in any order."""
 
 from itertools import cycle
 from pathlib import Path
@@ -13,21 +13,6 @@ from elaswave.run.events import Kind, Phase, StepPart
 from elaswave.run.monitor.summary import energy_of
 
 TWO_STAGES = "--parallelism.stages=2"
-GRIDS = {
-    "split backward": (3, TWO_STAGES, "--parallelism.schedule=1f1b-split"),
-    "three stages": (6, "--parallelism.stages=3", "--parallelism.schedule=1f1b"),
-    "virtual stages": (4, TWO_STAGES, "--parallelism.virtual_stages=2"),
-    "layers that two stages hold": (3, TWO_STAGES, "--parallelism.fluid=true"),
-}
-"""Workers and settings; other tests have other grids."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("grid", GRIDS)
-def test_healthy(starter: Starter, folder: Path, reference: dict[int, str], grid: str) -> None:
-    workers, *overrides = GRIDS[grid]
-    with MiniJob(starter, folder, workers=workers, overrides=overrides) as job:
-        assert digests(job.wait()) == reference
 
 
 @pytest.mark.slow

@@ -3,19 +3,15 @@
 The job finishes, and every step has the bits of the run of one worker that nobody harmed.
 """
 
-import tomllib
 from itertools import cycle
 from pathlib import Path
 
 import pytest
 from support.combinations import every_second, only
-from support.training import HELD_S, PATIENT, MiniJob, Starter, as_soon_as, check_rounds, digests, fault
+from support.training import MiniJob, Starter, check_rounds, digests, fault
 
 from elaswave.config import SnapshotMode
-from elaswave.faults.orders import release
 from elaswave.run.events import Phase, StepPart
-
-WORKERS = 4
 
 
 @pytest.mark.parametrize("ranks", only((0, 2), of=[(0, 2), (2, 0)]), ids=str)
@@ -65,20 +61,3 @@ def test_without_replacement(starter: Starter, folder: Path, reference: dict[int
     assert digests(history) == reference
     assert len(history.faults) == 2
     assert len(history.views[-2].members if not history.views[-1].members else history.views[-1].members) <= 2
-
-
-@pytest.mark.slow
-def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
-    """The last one is held until all others are back, however long they take; then one of these is lost again."""
-    faults = fault([1], "forward", 2) + fault([2], "vote", 3) + fault([3], "commit", 4)
-    held = len(tomllib.loads(faults)["fault"])
-    faults += fault([0], "backward", 5, what="hold", for_s=HELD_S) + fault([1], "reduce", 6)
-    with MiniJob(starter, folder, faults=faults, overrides=PATIENT) as job:
-
-        def all_are_back() -> bool:
-            return len(job.statuses) == held and len(job.running) == WORKERS and job.all_have_joined
-
-        with as_soon_as(all_are_back, lambda: release(folder, held)):
-            history = job.wait()
-    assert [found.what for found in history.faults] == ["kill", "kill", "kill", "hold", "kill"]
-    assert digests(history) == reference

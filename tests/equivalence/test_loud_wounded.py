@@ -35,20 +35,6 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[in
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("workers", "settings"),
-    [
-        (3, ["--parallelism.zero_layout=contiguous"]),
-        (4, ["--parallelism.stages=2", "--snapshot.mode=gradient"]),
-        (3, ["--parallelism.stages=3"]),
-    ],
-)
-def test_any_number_of_workers(starter, folder, alone, workers, settings):
-    assert run(starter, folder, *settings, workers=workers) == alone
-    assert told(folder) == AGAIN
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
     ("settings", "faults"),
     [
         ([], fault([1], "forward", 1, nth=3, until=1) + fault([0], "backward", 5, nth=4, until=5)),

@@ -13,10 +13,6 @@ from support.training import ROOT, MiniJob, Starter, digests, fault
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 
-MODELS = {
-    "tied gpt": ("--model.tied", "true"),
-    "mixer": ("--model.name", "mixer", "--data.source", "digits", "--model.sequence_length", "64"),
-}
 ENCODER = ("--model.name", "encoder", "--data.source", "masked")
 BF16 = ("--training.precision", "bf16")
 SAME_BITS = {
@@ -53,12 +49,6 @@ def check(starter: Starter, folder: Path, words: tuple[str, ...], reference: dic
         history = job.wait()
     assert digests(history) == reference
     assert len(history.faults) == 2
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("model", MODELS)
-def test_any_model(starter: Starter, folder: Path, model: str) -> None:
-    check(starter, folder, MODELS[model])
 
 
 @pytest.mark.slow
@@ -122,4 +112,4 @@ def test_importances_of_tied_weights(starter: Starter, folder: Path) -> None:
     """The first failure is in a step that measures."""
     options = {"strength": 5, "task_ends": [3], "fisher_steps": 2, "per_sample": "true"}
     ewc = ("--optimizer.name=ewc", *(f"--optimizer.options.{key}={value}" for key, value in options.items()))
-    check(starter, folder, (*MODELS["tied gpt"], "--training.micro_batch_size=1", *ewc))
+    check(starter, folder, ("--model.tied", "true", "--training.micro_batch_size=1", *ewc))

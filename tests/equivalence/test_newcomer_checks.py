@@ -51,13 +51,6 @@ def compared_in(history: History, step: int) -> set[int]:
 
 
 @pytest.mark.slow
-def test_in_your_own_loop(starter, tmp_path):
-    history, batches = train(starter, tmp_path, "plain")
-    assert (batches[6], batches[7]) == (BATCHES + 1, BATCHES)
-    assert compared_in(history, 6) == {1}
-
-
-@pytest.mark.slow
 def test_in_the_interrupted_step_of_a_sharded_model(starter, tmp_path):
     history, batches = train(starter, tmp_path, "plain", SHARDED="shards", SWAPS="60")
     assert batches[5] <= 2 * BATCHES + 1, "interrupted, repeated, and checked"

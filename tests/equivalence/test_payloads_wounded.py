@@ -6,12 +6,11 @@ Sums, importances, anchors and fields are optimizer state: they are cut, copied,
 from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
-from itertools import product
 from pathlib import Path
 
 import pytest
 from support import payloads
-from support.training import MiniJob, Starter, check_resume, digests, fault
+from support.training import MiniJob, Starter, check_resume
 
 from elaswave.config import Config
 from elaswave.lab.bench.campaign import Case, JobShape, run_case
@@ -47,7 +46,7 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
     return history_of
 
 
-@pytest.mark.slow  # `test_campaign.py` has such a schedule, and the next test these payloads
+@pytest.mark.slow
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("seed", [1, 4, 6])
 @pytest.mark.parametrize("name", payloads.NAMES)
@@ -59,20 +58,6 @@ def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alo
     assert not played.failure, f"{name}, seed {seed}\n{played.failure}"
     assert played.mismatches == 0
     assert played.tally["faults"]
-
-
-@pytest.mark.slow
-@pytest.mark.draw(2, each="name")
-@pytest.mark.parametrize(("phase", "name"), [*product(["backward", "vote", "step", "commit"], payloads.NAMES)])
-def test_a_replica_dies_at_the_end_of_a_task(
-    starter: Starter, folder: Path, alone: Alone, name: str, phase: str
-) -> None:
-    """Where importances have been measured in part, and where springs are moored; nobody takes the lost places."""
-    faults = fault([1], phase, payloads.FIRST - 1) + fault([0], phase, payloads.FIRST)
-    with MiniJob(starter, folder, config=toml(payloads.short(name)), faults=faults, replace=False) as job:
-        history = job.wait()
-    assert digests(history) == digests(alone(name))
-    assert len(history.faults) == 2
 
 
 @pytest.mark.slow

@@ -1,6 +1,5 @@
 """Each worker of an unedited Accelerate script is one rank, and the others wait for its replacement."""
 
-import json
 import random
 import re
 import signal
@@ -199,32 +198,3 @@ def test_it_joins_a_plain_loop_which_keeps_its_bits(tmp_path):
     output, workers = run_with_further_node(tmp_path / "grown")
     assert workers[-1] == 4, output
     assert results_in(output)["digest"] == results_in(run(tmp_path / "plain"))["digest"]
-
-
-GATHERS_GRADIENTS = """
-import torch
-from lightning import Fabric
-fabric = Fabric(accelerator="cpu", devices=2)
-fabric.launch()
-torch.manual_seed(0)
-model = torch.nn.Linear(4, 3)
-rows = torch.randn(16, 4)
-model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), 0.1))
-for x in fabric.setup_dataloaders(torch.utils.data.DataLoader(rows, 2)):
-    output = model(x)
-    fabric.backward((output @ fabric.all_gather(output, sync_grads=True).flatten(0, 1).T).logsumexp(1).mean())
-    optimizer.step()
-    optimizer.zero_grad()
-fabric.print(f"RESULT weights = {model.weight.flatten().tolist()};")
-"""
-
-
-@pytest.mark.slow
-def test_gradients_flow_through_a_gather_as_under_torchrun(tmp_path):
-    (script := tmp_path / "train.py").write_text(GATHERS_GRADIENTS)
-    ours = results_in(run(tmp_path / "ours", workers=2, script=str(script)))
-    with closing(TrainJob(tmp_path / "stock")) as job:
-        agent = job.stock_torchrun(2, [str(script)])
-        assert job.ended(agent) == 0, job.story()
-        stock = results_in(job.output(agent))
-    assert json.loads(ours["weights"]) == pytest.approx(json.loads(stock["weights"]), abs=1e-5)

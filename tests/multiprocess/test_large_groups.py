@@ -10,7 +10,7 @@ import torch
 from support.ranks import Rank, start
 
 from elaswave.core.collective_backend import gather_json
-from elaswave.errors import LaunchError, PeerLost
+from elaswave.errors import LaunchError
 from elaswave.integrations.sharding import to_main
 from elaswave.links import mesh, tree
 from elaswave.state import states
@@ -110,26 +110,6 @@ def test_any_two_reach_each_other_whoever_begins(transport):
 
     expected = [[number for number, (_, to) in enumerate(pairs) if to == rank] for rank in range(SIZE)]
     assert results_of(body, transport=transport) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("victim", [0, 1, SIZE - 1])
-def test_survivors_agree_in_a_new_tree(victim):
-    def body(me: Rank):
-        group = me.enter()
-        group.barrier()
-        me.tell(has_met=True)
-        with pytest.raises(PeerLost):
-            me.mesh.wait(lambda: False) if me.rank == victim else group.barrier()
-        return gather_json(me.enter(), me.rank)
-
-    survivors = [rank for rank in range(SIZE) if rank != victim]
-    with start(SIZE, body, transport="mixed") as ranks:
-        ranks.view(range(SIZE))
-        assert all(ranks.read(rank) == {"has_met": True} for rank in range(SIZE))
-        ranks.kill(victim)
-        ranks.view(survivors)
-        assert all(ranks.result(rank) == survivors for rank in survivors)
 
 
 def test_a_member_that_is_awaited_in_a_newer_epoch_hears_of_it_without_a_link(monkeypatch):

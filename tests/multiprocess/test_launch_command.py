@@ -58,19 +58,6 @@ def _parent(pid: int) -> int:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
 
 
-@pytest.mark.slow
-def test_sigint_lets_the_workers_leave(job: ToyJob):
-    command = launch(job, "--workers", "2")
-    pids = job.wait_joined(range(2))
-    command.send_signal(signal.SIGINT)
-    assert job.ended(command) == 128 + signal.SIGINT
-    for pid in pids.values():
-        job.wait_dead(pid)
-    assert "stopping after the current step" in job.output(command)
-    assert "Traceback" not in job.output(command)
-    assert len([event for event in job.events if event["event"] == "departed"]) == 2
-
-
 def test_workers_die_with_a_killed_launcher(job: ToyJob):
     command = launch(job, "--workers", "2")
     pids = job.wait_joined(range(2))

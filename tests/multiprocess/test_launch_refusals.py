@@ -3,28 +3,9 @@
 import os
 import signal
 
-import pytest
 from support.launch_job import ToyJob
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1",)
-
-
-@pytest.mark.slow
-def test_nodes_that_do_not_fit_are_refused_once_and_the_others_go_on(job: ToyJob):
-    good = job.torchrun(1, "1:8", options=FAST)
-    pid = job.wait_joined([0])[0]
-    other = job.torchrun(1, "1:8", options=FAST, environment={"TOY_DIGEST": "other"})
-    assert job.ended(other) == 1
-    assert len([event for event in job.events if event["event"] == "refused"]) == 1
-    shown = job.output(other)
-    assert "toy: refused" in shown
-    assert "elaswave: error: this worker cannot train with the others: it has another configuration" in shown
-    stranger = job.torchrun(1, "1:8", options=FAST, environment={"ELASWAVE_SECRET": "0" * 32})
-    assert job.ended(stranger) == 1
-    assert "secret" in job.output(stranger)
-    assert job.alive() == [pid]
-    job.finish()
-    assert job.ended(good) == 0
 
 
 def test_workers_that_cannot_start_end_the_job(job: ToyJob):

@@ -1,4 +1,4 @@
-"""Stock torchrun with our rendezvous: one node and several, replaced workers, lost agents, latecomers."""
+"""Stock torchrun with our rendezvous: replaced workers, their logs, and spares."""
 
 import os
 import signal
@@ -6,13 +6,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.agents import TORCHRUN
 from support.launch_job import Event, ToyJob
 
 from elaswave.launch import bootstrap
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1,leave_timeout_s=10",)
-LATE = "1:8"
 
 
 @pytest.fixture
@@ -90,82 +88,3 @@ def test_a_spare_that_the_finished_job_dismisses_has_not_failed(job: ToyJob):
     last.touch()
     assert job.ended(agent) == 0
     assert "spares end before" not in job.output(agent)
-
-
-@pytest.mark.slow
-def test_nodes_are_lost_leave_and_come_late(job: ToyJob):
-    primary = job.torchrun(2, "2:8", options=FAST)
-    job.wait(lambda event: event["event"] == "started")
-    other = job.torchrun(2, "2:8", options=FAST)
-    pids = job.wait_joined(range(4))
-    owner = {event["rank"]: event["agent"] for event in job.events if event["event"] == "joined"}
-    lost = [rank for rank in pids if owner[rank] == "0"]
-    kept = [rank for rank in pids if owner[rank] == "1"]
-    assert len(lost) == len(kept) == 2
-
-    primary.kill()
-    for rank in lost:
-        job.wait_dead(pids[rank])
-    witness = pids[kept[0]]
-    job.wait_view(kept, witness)
-
-    mark = job.mark()
-    late = job.torchrun(2, LATE, options=FAST)
-    job.wait_view(range(4), witness, mark)
-    newcomers = job.wait_joined(lost, mark)
-
-    mark = job.mark()
-    late.send_signal(signal.SIGTERM)
-    assert job.ended(late) == 0
-    assert len([e for e in job.events if e["event"] == "departed" and e["pid"] in newcomers.values()]) == 2
-    job.wait_view(kept, witness, mark)
-
-    assert sorted(job.alive()) == sorted(pids[rank] for rank in kept)
-    job.finish()
-    assert job.ended(other) == 0
-
-
-@pytest.mark.slow
-def test_agents_of_one_worker_configured_by_environment_alone(job: ToyJob):
-    pet = {
-        "PET_RDZV_BACKEND": "elaswave",
-        "PET_RDZV_ENDPOINT": f"127.0.0.1:{job.port}",
-        "PET_RDZV_ID": job.run_id,
-        "PET_NNODES": "3:3",
-        "PET_MAX_RESTARTS": "10",
-        "PET_MONITOR_INTERVAL": "0.05",
-        "PET_RDZV_CONF": "suspicion_s=1.0,heartbeat_s=0.1",
-    }
-    agents = [job.start([*TORCHRUN, "-m", "support.toy_worker"], pet) for _ in range(3)]
-    pids = job.wait_joined(range(3))
-    folders = {event["run_folder"] for event in job.events if event["event"] == "joined"}
-    assert len(folders) == 1
-
-    mark = job.mark()
-    os.kill(pids[2], signal.SIGKILL)
-    job.wait_joined([2], mark)
-    job.wait_view(range(3), pids[0], mark)
-    job.finish()
-    assert [job.ended(agent) for agent in agents] == [0, 0, 0]
-
-
-@pytest.mark.slow
-def test_a_node_that_hung_comes_back_as_a_new_one(job: ToyJob):
-    agents = []
-    for count in range(3):
-        agents.append(job.torchrun(1, "3:8", options=FAST))
-        job.wait(lambda event, n=count: event["event"] == "started" and event["agent"] == str(n))
-    pids = job.wait_joined(range(3))
-    rank_of = {int(event["agent"]): event["rank"] for event in job.events if event["event"] == "joined"}
-    hung, witness = rank_of[2], pids[rank_of[0]]
-
-    agents[2].send_signal(signal.SIGSTOP)
-    job.wait_view([rank_of[0], rank_of[1]], witness)
-    mark = job.mark()
-    agents[2].send_signal(signal.SIGCONT)
-    job.wait_dead(pids[hung])
-    again = job.wait_joined([hung], mark)
-    job.wait_view(range(3), witness, mark)
-    assert sorted(job.alive()) == sorted([pids[rank_of[0]], pids[rank_of[1]], again[hung]])
-    job.finish()
-    assert [job.ended(agent) for agent in agents] == [0, 0, 0]

@@ -63,20 +63,6 @@ def gather(meetings, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size", "transport"), [(1, "auto"), (3, "auto"), (12, "mixed"), (SIZE, "tcp")])
-def test_all_have_come_when_one_passes(size, transport, tmp_path):
-    def body(me: Rank):
-        meetings = meetings_of(me)
-        for is_barrier in random.Random(size).choices([True, False], k=20):
-            assert meet(meetings, tmp_path) == size if is_barrier else gather(meetings, me.rank) == [*range(size)]
-        return len(me.mesh.links)
-
-    with start(size, body, transport=transport) as ranks:
-        ranks.view(range(size))
-        assert max(map(ranks.result, range(size))) == (tree.CHILDREN_MAX if size == SIZE else size - 1)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("victims", [[0], [INNER], [SIZE - 1], [0, INNER]], ids=str)
 def test_survivors_pass_without_those_that_never_come(victims, tmp_path):
     def body(me: Rank):

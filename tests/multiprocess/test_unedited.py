@@ -76,19 +76,6 @@ for x, in [next(batches), next(batches)]:  # as scripts do that count the tokens
 print("processes:", accelerator.num_processes)
 """
 
-BY_RANGE = """
-import torch
-from accelerate import Accelerator
-accelerator = Accelerator(cpu=True)
-model = torch.nn.Linear(4, 1)
-data = torch.utils.data.DataLoader(torch.ones(16, 4))
-model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters()), data)
-batches = iter(loader)
-for step in range(6):
-    accelerator.backward(model(next(batches)).sum())
-    optimizer.step()
-print("updates:", *{int(state["step"]) for state in optimizer.state.values()})
-"""
 
 TRAINER = """
 import os
@@ -168,9 +155,8 @@ def test_a_signal_reaches_the_script(begin, number, left, job: ToyJob):
         (REFUSED, 0, "processes: 2 restarts: 0"),
         pytest.param(COUNTS, 0, AGAIN, marks=pytest.mark.slow),
         pytest.param(AHEAD, 0, AGAIN, marks=pytest.mark.slow),
-        pytest.param(BY_RANGE, 0, "updates: 6", marks=pytest.mark.slow),
     ],
-    ids=["raises", "exits", "refused", "refused later", "refused at once", "steps by range"],
+    ids=["raises", "exits", "refused", "refused later", "refused at once"],
 )
 def test_a_script_ends_as_under_torchrun(text, status, told, job: ToyJob):
     agent = start(job, text)

@@ -1,7 +1,6 @@
 """An unedited script that runs the code of the variables BEFORE, DURING (after each step) and AFTER its training.
 
-FIRST runs before a framework is imported. LOSS is an expression for a batch's loss, and SKIPS one for whether a loop
-leaves the batch out.
+FIRST runs before a framework is imported. SKIPS is an expression for whether a loop leaves the batch out.
 """
 
 import hashlib
@@ -27,8 +26,7 @@ samples = torch.randn(2 * steps, 4)
 
 class Model(torch.nn.Linear):
     def forward(self, x):
-        loss = super().forward(x).square().sum()
-        return {"loss": eval(os.environ.get("LOSS", "loss"), globals(), {"loss": loss, "x": x})}
+        return {"loss": super().forward(x).square().sum()}
 
 
 def summed(tensor):

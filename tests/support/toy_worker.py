@@ -1,7 +1,7 @@
 """A worker that joins, reports what it sees, and leaves when told: all of a job but the training, and no torch.
 
 Environment: TOY_EVENTS (a FIFO for JSON lines), TOY_STOP (the job is done once this file exists), TOY_STAYS (members
-end only once this file exists, too), TOY_FAIL (exit 1 at once), TOY_DIGEST (of the config),
+end only once this file exists, too), TOY_FAIL (exit 1 at once),
 TOY_COMING (tell which ranks are coming, after every message).
 """
 
@@ -83,11 +83,10 @@ def main() -> int:
     if os.environ.get("TOY_FAIL"):
         say(sys.stderr, "toy: this cannot work")
         return 1
-    digest = os.environ.get("TOY_DIGEST", "toy")
     agent = NodeClient.connect(deadline=Deadline(30))
     tell("ready")
     try:
-        work(agent, agent.join(address={}, config_digest=digest, versions={"toy": "1"}, deadline=Deadline(60)))
+        work(agent, agent.join(address={}, config_digest="toy", versions={"toy": "1"}, deadline=Deadline(60)))
     except RefusedError as error:
         tell("refused", why=str(error))
         say(sys.stderr, f"toy: refused: {error}")
