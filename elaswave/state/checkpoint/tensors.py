@@ -48,10 +48,6 @@ class Piece:
     offset: int
     tensor: torch.Tensor
 
-    @property
-    def index(self) -> MetadataIndex:
-        return MetadataIndex(self.key, [self.offset])
-
 
 def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str, torch.Tensor]) -> Iterator[Piece]:
     """Yield the pieces of stored tensors that a shard has, as views of the shard, to write or to fill.
