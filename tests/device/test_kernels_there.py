@@ -6,10 +6,13 @@ import pytest
 import torch
 from torch import nn
 
+from elaswave.base.device_copies import fetch_all
 from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Numerics
+from elaswave.engines.sharded.mapped_loading import _shard_on_device
 from elaswave.lab.bench.accelerator_parts import learning
-from elaswave.state.numerics.digests import digest_of_all
+from elaswave.links.process_group import AnyDeviceProcessGroup
+from elaswave.state.numerics.digests import Digests, digest_of_all
 from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend")
@@ -48,6 +51,25 @@ def test_digests():
     here["half"] = torch.randn(70_001, generator=generator).bfloat16()
     there = {name: one.to(DEVICE) for name, one in here.items()}
     assert digest_of_all(there) == digest_of_all(here)
+
+    of_views = Digests()
+    views = {"strided": there["1000"].view(10, 100).t(), "narrow": there["8"].half(), "plain": there["7"]}
+    of_views.add_whole(views, as_float32=True)
+    assert of_views.total == digest_of_all({name: view.cpu().float() for name, view in views.items()})
+
+
+@pytest.mark.parametrize("rank", range(3))
+def test_a_mapped_weight_has_the_rows_there_that_torch_keeps(rank: int):
+    weight = nn.Parameter(torch.arange(1.0, 15.0).view(7, 2))
+    there = _shard_on_device(weight, DEVICE, SimpleNamespace(shard_mesh_size=3, shard_mesh_rank=rank))
+    assert torch.equal(there.cpu().chunk(3)[rank], weight.chunk(3)[rank])
+
+
+def test_a_sum_over_the_links_returns_to_the_device():
+    pair = SimpleNamespace(rank=0, size=2, all_reduce=lambda on_host: on_host.add_(torch.ones(3)))
+    group = AnyDeviceProcessGroup(SimpleNamespace(read=fetch_all, group=lambda name: pair), "world")
+    group.allreduce([total := torch.arange(3.0, device=DEVICE)]).wait()
+    assert total.tolist() == [1, 2, 3]
 
 
 @pytest.mark.parametrize("numerics", [Numerics.EXACT, Numerics.COMPACT])

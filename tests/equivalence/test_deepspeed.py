@@ -193,18 +193,20 @@ def test_a_slow_worker_makes_room_for_a_spare(warm: Starter, folder: Path, expec
 def test_a_job_that_ends_early_is_gone_on_with(
     warm: Starter, folder: Path, expected: dict[int, float], how: str
 ) -> None:
-    kept = ("--checkpoint.every_steps", "100", "--checkpoint.folder", str(folder / "kept"))
-    kept += ("--checkpoint.resume", "auto")
+    """Without a folder for its checkpoints, it finds those of the earlier run of its name."""
+    kept = ("--checkpoint.every_steps", "100", "--checkpoint.resume", "auto")
+    kept += ("--checkpoint.folder", str(folder / "kept")) if how == "told" else ()
+    first, second = folder / "20260101-120000-job", folder / "20260101-130000-job"
     words = ("--run.name", f"{how}-1", *kept)
-    with MiniJob(warm, folder / "first", steps=STEPS, workers=2, overrides=words, module=SCRIPT) as job:
+    with MiniJob(warm, first, steps=STEPS, workers=2, overrides=words, module=SCRIPT) as job:
         while job.running:
             assert job.ended(200) is not None, job.log()
         assert set(job.statuses) == {EXIT_FENCED if how == "told" else 0}, job.log()
         assert "begins with step 1" in job.log()
         told = f"stopped after step 5 of {STEPS}. To resume: "
         assert (told in job.log()) is (how == "told")
-    assert sorted(losses(read_history(folder / "first"))) == [1, 2, 3, 4, 5]
-    resumed = run(warm, folder / "second", "stage-1", *kept, workers=3)
+    assert sorted(losses(read_history(first))) == [1, 2, 3, 4, 5]
+    resumed = run(warm, second, "stage-1", *kept, workers=3)
     assert losses(resumed) == pytest.approx({step: expected[step] for step in range(6, STEPS + 1)}, rel=1e-6)
 
 

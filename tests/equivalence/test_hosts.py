@@ -8,6 +8,7 @@ from support.torchrun_job import TrainJob
 from support.warm import TORCHRUN_THERE
 
 from elaswave.faults.hosts import Hosts, address
+from elaswave.faults.scenario import Fault
 
 SAY_HOST = "import os; print(os.stat('/proc/self/ns/net').st_ino)"
 
@@ -35,13 +36,14 @@ def test_the_smaller_part_stops_and_the_larger_goes_on(job: TrainJob, hosts: Hos
     alone = leader(job)
     others = sorted({0, 1, 2} - {alone})
     since = job.poll()
-    hosts.router.cut([[alone], others])
+    hosts.router.keep(job.folder)
+    heal = Fault(what="cut", sides=[[alone], others]).from_outside(job.folder, [])
     view = job.wait_members([pids[host] for host in others], since)
     job.wait_running(view["epoch"], 2, since)
     job.wait_dead(pids[alone])
 
     since = job.poll()
-    hosts.router.heal([[alone], others])
+    heal()
     again = job.wait_size(3, since)
     assert {pids[host] for host in others} < set(again.values())
     view = job.wait_members(list(again.values()), since)

@@ -267,6 +267,14 @@ def test_of_two_workers_nobody_knows_which_is_wrong(job: TrainJob):
 
 
 @slow
+def test_a_second_faulty_worker_so_soon_ends_the_job(job: TrainJob):
+    faults = [wrong(1, 10), wrong(2, 16)]
+    shown = train(job, faults, EACH_STEP, "--checkpoint.every_steps=2", workers=4, status=1)
+    assert re.search(r"rank 2 .* wrong gradients.*another worker had to leave in step 10\.", shown), job.story()
+    assert max(commit.step for commit in job.history().commits) == 15
+
+
+@slow
 @pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
 def test_a_worker_whose_sums_are_wrong_leaves(more, job: TrainJob):
     shown = train(job, [], EACH_STEP, HABIT="sums", **more)

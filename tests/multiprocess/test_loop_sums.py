@@ -39,9 +39,10 @@ def compute(sums: Sums, batches: Sequence[int]) -> None:
         sums.accumulate(1.0 + batch, is_last=place + 1 == len(batches))
 
 
-def mean(sums: Sums, crew: Group) -> list[list[float] | None]:
+def mean(sums: Sums, crew: Group, *, is_audited: bool = False) -> list[list[float] | None]:
     """The gradient of the whole step."""
-    sums.reduce(crew, sum(1.0 + batch for batch in range(BATCHES)))
+    reduce = sums.reduce_audited if is_audited else sums.reduce
+    reduce(crew, sum(1.0 + batch for batch in range(BATCHES)))
     sums.set_gradients([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
     return [None if one.grad is None else one.grad.view(-1).tolist() for one in sums.parameters]
 
@@ -144,7 +145,7 @@ def test_float64_sums_do_not_depend_on_who_computes_what():
     def body(me: Rank) -> bool:
         group, sums = me.enter(), new_sums(dtype=torch.float64)
         compute(sums, [[0, 3, 4], [], [1, 2, 5]][me.rank])
-        return mean(sums, group) == wide
+        return mean(sums, group, is_audited=True) == wide
 
     with start(3, body) as ranks:
         ranks.view(range(3))

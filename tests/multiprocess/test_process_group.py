@@ -110,7 +110,7 @@ def every_call(me: Rank) -> str:
     options.rootRank = 2
     group.broadcast([z], options).wait()
     assert torch.equal(z, torch.full((3,), 2.0))
-    group.barrier().wait()
+    assert group.barrier().is_completed()
     if rank == 0:
         group.send([torch.arange(4.0)], 1, 7)
     elif rank == 1:

@@ -64,6 +64,8 @@ def check_collectives(group, rank):
             dist.all_reduce(largest, dist.ReduceOp.MAX, group=group)
             work.wait()
             assert torch.equal(total.cpu(), reduce(torch.add, of_ranks))
+            assert work.is_completed()
+            assert torch.equal(work.get_future().wait()[0].cpu(), total.cpu())
             assert torch.equal(of_source.cpu(), of_ranks[2])
             assert torch.equal(largest.cpu(), of_ranks.amax(0))
     sent = torch.arange(SIZE + 0.0).repeat_interleave(torch.arange(SIZE)) + 10 * rank  # as many as the receiver's rank
@@ -79,6 +81,18 @@ def check_ring(group, rank):
     for work in dist.batch_isend_irecv([sending, receiving]):
         work.wait()
     assert of_previous.tolist() == [(rank - 1) % SIZE] * 4
+    assert work.is_completed()
+
+
+def check_messages(rank):
+    """Outside of the batches, each travels by itself."""
+    value = torch.full((4,), rank + 1.0, device=job.device)
+    if rank == 0:
+        dist.send(value, 2)
+    if rank == 2:
+        dist.recv(value, 0)
+    dist.barrier()
+    assert value.tolist() == [[1, 2, 1][rank]] * 4
 
 
 computing_stream = torch.accelerator.current_stream()
@@ -107,6 +121,7 @@ with ew.join(ew.load_config(None, ["--elasticity.script_state=explicit"])) as jo
             costs.setdefault("by the links", of_batch)
         optimizer.step()
         check_collectives(dist.group.WORLD, dist.get_rank())
+        check_messages(dist.get_rank())
         by_nccl += of_batch["operations"] > 0
         if by_nccl == 2:
             break

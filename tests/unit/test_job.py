@@ -7,6 +7,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.errors import ConfigError
+from elaswave.run.events import Phase
 
 TOLD = {"device", "is_main", "loss", "member", "rank", "size", "step"}
 OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "resume_epoch", "save", "share", "steps"}
@@ -50,6 +51,7 @@ def test_around_the_training_of_layers_calls_work_or_are_refused(tmp_path):
         sharded = job.shard(optimizer, model)
         for attempt in job.attempts():
             with attempt:
+                assert model.eval().train() is model
                 model.forward_backward(attempt.micro_batches)
                 sharded.step()
         use("has ended", lambda: job.pipeline(net, data))
@@ -62,3 +64,19 @@ def test_it_may_be_left_without_training():
     assert not job.member.has_finished
     with pytest.raises(ZeroDivisionError), ew.join(quiet()):
         _ = 1 / 0
+
+
+def test_the_names_of_earlier_releases_work():
+    net, data = nn.Sequential(nn.Linear(2, 1)), TensorDataset(torch.ones(8, 2), torch.ones(8, 1))
+    sizes = ["--training.steps=1", "--training.train_batch_size=2", "--training.micro_batch_size=1"]
+    with ew.join(ew.load_config(None, ["--run.progress=false", *sizes])) as job:
+        model = job.pipeline(net, data, loss=nn.MSELoss())
+        sharded = job.shard(torch.optim.SGD(net.parameters(), lr=0.1), model)
+        for attempt in job.attempts():
+            with attempt, job.phase(Phase.MIGRATE, times := {}):
+                assert job.micro_batches() == (0, 1)
+                job.computed(7.0)
+                assert job.member.engine.open_step.busy_s == 7.0
+                model.forward_backward(attempt.micro_batches)
+                sharded.step()
+    assert [*times] == [Phase.MIGRATE]

@@ -125,8 +125,10 @@ def test_whatever_is_bad_is_named_with_its_remedy(what: str, level: Level, bad: 
 
 
 def test_this_machine_can_run_a_job(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    assert main(["doctor", "--runs", str(tmp_path / "not" / "yet")]) == 0
-    assert "jobs can run here" in capsys.readouterr().out
+    assert main(["doctor", "--runs", str(tmp_path / "not" / "yet"), "--burn-in", "1"]) == 0
+    shown = capsys.readouterr().out
+    assert "jobs can run here" in shown
+    assert f"{len(os.sched_getaffinity(0))} x cpu: bitwise identical in" in shown
     assert list(tmp_path.iterdir()) == []
 
 

@@ -1,5 +1,6 @@
 """What `elaswave launch` starts, and what it says at the end."""
 
+import json
 import os
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from elaswave.base import device
 from elaswave.cli.main import main
+from elaswave.config import load
 from elaswave.run.event_fields import Checkpoint
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
@@ -55,6 +57,16 @@ def test_workers_read_the_config_as_it_was_at_the_start(config_file: Path, torch
     ((*_, started),) = torchrun.commands
     assert Path(started).read_text() == text
     assert main(["report", str(Path(started).parent)]) == 0  # the launcher has told how it ended
+
+
+def test_a_config_of_deepspeed_yields_to_the_command_line(config_file: Path, tmp_path: Path, torchrun):
+    settings = {"train_micro_batch_size_per_gpu": 3, "gradient_clipping": 0.5, "optimizer": {"type": "AdamW"}}
+    (tmp_path / "ds.json").write_text(json.dumps(settings))
+    words = [str(config_file), "--workers=2", f"--deepspeed={tmp_path / 'ds.json'}", "--training.clip_norm=2"]
+    assert main(["launch", *words]) == 0
+    (command,) = torchrun.commands
+    training = load(config_file, [word for word in command if word.startswith("--training.")]).training
+    assert (training.train_batch_size, training.micro_batch_size, training.clip_norm) == (6, 3, 2)
 
 
 def test_a_pipe_is_no_config(tmp_path: Path, capsys: pytest.CaptureFixture[str]):

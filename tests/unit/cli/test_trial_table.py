@@ -7,7 +7,14 @@ import pytest
 
 from elaswave.cli.trial_comparison import Row, Trainings, compared_rows, needs_second_stock_run
 from elaswave.cli.trial_runs import lacks_updates
-from elaswave.cli.trial_table import attention_rows, conclusion, describe_failure, step_to_kill, world_size_row
+from elaswave.cli.trial_table import (
+    attention_rows,
+    conclusion,
+    describe_failure,
+    step_to_kill,
+    uncompared_rows,
+    world_size_row,
+)
 from elaswave.cli.trial_training import Training, training_of
 from elaswave.launch.worker.trial import Measurement
 from elaswave.launch.worker.trial_observers import Observation, Subject
@@ -239,3 +246,8 @@ def test_the_price_of_masked_and_of_flex_attention_has_a_row():
     assert "flex attention takes 20% of a step" in row.remark
     assert not row.is_problem
     assert not [*attention_rows(f"elaswave: {describe_price(Price(masked_s=0.01, flex_s=0.01), 1.0, '')}")]
+
+
+def test_without_a_run_under_torchrun_the_last_values_are_shown():
+    rows = uncompared_rows(replace(STOCK, rates=series(0.1, 0.2), updates=series(3, 4)))
+    assert [(row.what, row.ours) for row in rows] == [("learning rate", "0.2"), ("size of an update", "4")]

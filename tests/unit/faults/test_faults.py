@@ -43,6 +43,7 @@ class Memory:
         ("[[fault]]\nranks=[]\nstep=1", "ranks"),
         ("[[fault]]\nranks=[1]\nstep=1\nphase='lunch'", "use one of"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhen=3", "when"),
+        ("[[fault]]\nranks=[1]\nstep=1\nwhat='kil'", "use one of kill"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhat='error'", "name a phase"),
         ("[[fault]]\nranks=[1]\nstep=1\nwhat='flip'", "name a phase"),
         ("[[fault]]\nranks=[1]\nstep=1\nnth=2", "name a phase"),

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from support.events import NO_PIDS
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.core.member import Member
@@ -231,6 +232,22 @@ def test_the_agent_that_leads_is_hit(tmp_path: Path, sleeper: int) -> None:
         (1, {"victim": "coordinator"}),
         (2, {"victim": "coordinator"}),
     ]
+
+
+def test_an_agent_that_outstays_its_notice_is_killed(tmp_path: Path, sleeper: int) -> None:
+    memory = Memory()
+    one = nemesis(tmp_path, memory, Fault(what="term", ranks=(0,), step=2, notice_s=5.0))
+    os.kill(sleeper, signal.SIGSTOP)
+    os.waitid(os.P_PID, sleeper, os.WSTOPPED)
+    node = {"t": 1.0, "kind": Kind.NODE, "node_id": "a", "pid": sleeper, "started_ticks": 0}
+    one.observe([node, joined(0, NO_PIDS), committed(1)])
+    memory.now += 4.0
+    one.observe([])
+    assert f"ShdPnd:\t{1 << signal.SIGTERM - 1:016x}" in Path(f"/proc/{sleeper}/status").read_text()
+    memory.now += 1.0
+    one.observe([])
+    assert one.done
+    assert os.WTERMSIG(os.waitpid(sleeper, 0)[1]) == signal.SIGKILL
 
 
 def test_after_an_event(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.events import CONFIG, START_T, Kill, MadeUpRun, as_json, write_run
+from support.pages import texts_of
 
 from elaswave.cli.main import main
 from elaswave.cli.report import facts
@@ -132,6 +133,16 @@ def test_layers_that_move_for_a_straggler_are_no_repair(core):
     report = report_of(core.events)
     assert rows_of(report)[-1][-1] == "rank 0 back to normal speed; layers 4-5 moved"
     assert not report.healings
+
+
+def test_the_page_names_what_was_repaired(core):
+    core.emit("error", 2, message="its weights are damaged", damaged="weights")
+    core.recover(two_stages(4, {0: 4, 1: 4, 2: 4, 3: 4}), cause="a wrong digest")
+    repeated = core.step + 1
+    core.train(3, 1.0)
+    texts = texts_of(page(report_of(core.events)))
+    start = texts.index("a wrong digest", texts.index("Repaired corruption"))
+    assert (texts[start - 1], texts[start + 3]) == (str(repeated), "rank 2: its weights are damaged")
 
 
 @pytest.mark.parametrize(("healthy_steps", "expected"), [(0, None), (20, 1000), (100, 1000)])

@@ -10,7 +10,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run.monitor import sinks
-from elaswave.run.monitor.sinks import TENSORBOARD_FOLDER, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.run.monitor.sinks import TENSORBOARD_FOLDER, BackgroundSink, OpenTelemetry, SafeSink, TensorBoard
 
 
 def events_of(run: MadeUpRun, rank: int):
@@ -20,7 +20,7 @@ def events_of(run: MadeUpRun, rank: int):
 def test_tensorboard_has_every_step_once_although_the_speaker_died(tmp_path):
     run = MadeUpRun(steps=20, kills=[Kill(rank=0, step=8)])
     for rank in (0, 1, 2):
-        sink = TensorBoard(tmp_path)
+        sink = BackgroundSink(TensorBoard(tmp_path))
         for event in events_of(run, rank):
             sink.emit(event)
         if rank in run.holders:

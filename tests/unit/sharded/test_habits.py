@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.cli.main import main
 from elaswave.engines.sharded.fsdp.unit_collectives import AllGather, ReduceScatter
+from elaswave.engines.sharded.gathered import gathered
 from elaswave.errors import ConfigError
 from elaswave.job import loop_of
 
@@ -182,3 +183,25 @@ def test_an_optimizer_that_torch_has_saved_whole_is_loaded_again(job):
     model.zero_grad()
     set_optimizer_state_dict(model, fresh, saved, options=whole)
     assert torch.equal(fresh.state[model.bias]["exp_avg"].full_tensor(), saved["state"]["bias"]["exp_avg"])
+
+
+def test_a_gathered_parameter_is_whole_and_takes_no_gradient():
+    def run(job):
+        model, optimizer = make()
+
+        def use(step):
+            expected = model.weight.full_tensor()
+            with gathered(job.member.engine, [model.weight], main_modifies=False):
+                assert torch.equal(model.weight.full_tensor(), expected)
+                model.weight.sum().backward()
+
+        train(job, model, optimizer, in_step=use)
+
+    refused("would lose the gradient of a gathered parameter", run)
+
+
+def test_before_the_steps_workers_may_meet_but_not_communicate(job):
+    job.keep(*make())
+    dist.barrier()
+    with pytest.raises(ConfigError, match=r"communicates before job\.steps"):
+        dist.all_reduce(torch.ones(1))
