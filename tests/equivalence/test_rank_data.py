@@ -13,7 +13,7 @@ from test_rank_group import ELASTIC
 SCRIPT = str(ROOT / "tests/support/rank_data_script.py")
 CASES = {
     "trainer": "sampling,own class,sampler,subclass,stream,split",
-    "lightning": "own class,sampler,subclass,stream",
+    "lightning": "own class,sampler,subclass,stream,given",
     "fabric": "stream,sampler,subclass",
 }
 SINGLE = """

@@ -35,6 +35,7 @@ def healthy(tmp_path_factory):
 def test_subgroups_a_norm_a_trigger_and_a_collators_rank_give_what_torchrun_gives(healthy, tmp_path):
     stock = run(tmp_path / "stock")
     assert healthy["steps"] == stock["steps"] == 8
+    assert healthy["coalesced"] == stock["coalesced"]
     assert is_close(healthy["weights"], stock["weights"])
 
 

@@ -47,5 +47,12 @@ for step, x in enumerate(loader, 1):
     if step % 4 == 0 and accelerator.check_trigger():
         break
 weights = [tensor.tolist() for tensor in accelerator.unwrap_model(model).state_dict().values()]
-for key, value in {"steps": step, "weights": weights}.items():
+own = torch.arange(3.0) + dist.get_rank()
+gathered, scattered = torch.zeros(9), torch.zeros(1)
+with dist._coalescing_manager():
+    dist.all_gather_single(gathered, own)
+with dist._coalescing_manager():
+    dist.reduce_scatter_single(scattered, own)
+coalesced = [*gathered.tolist(), *accelerator.gather(scattered).tolist()]
+for key, value in {"steps": step, "weights": weights, "coalesced": coalesced}.items():
     os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())

@@ -172,6 +172,13 @@ def with_lightning(case):
         def on_before_optimizer_step(self, _):
             await_replacement(case, self.global_step + 1)
 
+        def on_after_backward(self):
+            if case == "given":
+                self.log("rank", float(self.global_rank), sync_dist=True)
+
+        def predict_step(self, batch, _):
+            return batch["x"].sum().item()
+
         def validation_step(self, batch, _):
             self.log("loss", self.net(**batch)["loss"], sync_dist=True)
 
@@ -187,8 +194,10 @@ def with_lightning(case):
     options |= {"accelerator": "cpu", "devices": RANKS, "strategy": "fsdp" if IS_SHARDED else "ddp"}
     trainer = lightning.Trainer(max_epochs=2, accumulate_grad_batches=3 if case == "stream" else 2, **options)
     module = Module()
-    trainer.fit(module, ckpt_path=RESUME and f"{RESUME}/{case}/step=5.ckpt")
-    return module.net, [trainer.global_step, float(trainer.callback_metrics["loss"])]
+    given = DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS, RANKS, trainer.global_rank))
+    trainer.fit(module, given if case == "given" else None, ckpt_path=RESUME and f"{RESUME}/{case}/step=5.ckpt")
+    counts = [trainer.global_step, *(float(value) for _, value in sorted(trainer.callback_metrics.items()))]
+    return module.net, counts + (trainer.predict(module, DataLoader(ROWS[:7], 2)) if case == "given" else [])
 
 
 def with_fabric(case):

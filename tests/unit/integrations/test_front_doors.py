@@ -15,6 +15,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from elaswave.base.device import visible_device_name
 from elaswave.errors import ConfigError
 from elaswave.integrations.interface import launched
+from elaswave.integrations.interface.default_group import NoStore
+from elaswave.integrations.interface.process_group import RankGroup
 from elaswave.job import Job
 from elaswave.script.loop import evaluation
 from elaswave.state.checkpoint.lease import NotOwner
@@ -176,7 +178,8 @@ def test_accelerate(schedule, default_dtype):
     torch.testing.assert_close(found[1], found[0])
 
 
-def test_accelerate_clips_after_each_backward_with_scaled_gradients():
+@pytest.mark.parametrize("clip", ["clip_grad_norm_", "clip_grad_value_"])
+def test_accelerate_clips_after_each_backward_with_scaled_gradients(clip):
     """The first scale is too large, so the first step is left out."""
     found = []
     for kind in (accelerate.Accelerator, elastic_accelerate.Accelerator):
@@ -187,7 +190,7 @@ def test_accelerate_clips_after_each_backward_with_scaled_gradients():
         accelerator.native_amp, accelerator.state._mixed_precision = True, "fp16"  # which needs a GPU otherwise
         for x, y in loader:
             accelerator.backward(100 * cross_entropy(model(x), y))
-            accelerator.clip_grad_norm_(model.parameters(), 0.5)
+            getattr(accelerator, clip)(model.parameters(), 0.5)
             optimizer.step()
             optimizer.zero_grad()
         accelerator.end_training()
@@ -445,6 +448,23 @@ def test_accelerate_refuses_iterable_data_that_is_split_already():
         elastic_accelerate.Accelerator(cpu=True).prepare(loader)
 
 
+def test_fabric_clips_by_value_and_its_loader_has_the_attributes_of_the_given_one():
+    found = []
+    for strategy in ("auto", elastic_lightning.NAME):
+        fabric, model = lightning.Fabric(accelerator="cpu", strategy=strategy), net()
+        model, optimizer = fabric.setup(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        loader = fabric.setup_dataloaders(DataLoader(data(), 4))
+        assert loader._dataloader.multiprocessing_context is None
+        for x, y in loader:
+            fabric.backward(cross_entropy(model(x), y))
+            fabric.clip_gradients(model, optimizer, clip_val=0.01)
+            optimizer.step()
+            optimizer.zero_grad()
+        found.append(weights(model))
+    launched.release_job(fabric.strategy.job)
+    torch.testing.assert_close(found[1], found[0])
+
+
 def test_fabric_resumes_with_the_same_bits(tmp_path):
     found = []
     for resumes in (False, True):
@@ -512,6 +532,15 @@ def test_lightning_takes_iterable_data_when_it_knows_how_much_an_epoch_is():
             ),
             r"TrainingArguments.auto_find_batch_size = 'True': .*set per_device_train_batch_size",
         ),
+        (
+            lambda: elastic_transformers.Trainer(
+                net(), transformers.TrainingArguments(use_cpu=True)
+            ).hyperparameter_search(),
+            "hyperparameter_search.*transformers' own Trainer",
+        ),
+        (lambda: NoStore().get("peer"), "a further backend"),
+        (lambda: RankGroup(launched.world, lambda: None).recv_anysource(), "recv"),
+        (lambda: Lazy("elaswave.integrations.sharding.zero_functions").Backend().scatter(), "comm.scatter"),
         (
             lambda: elastic_accelerate.Accelerator(megatron_lm_plugin=object()),
             r"Accelerator.megatron_lm_plugin = 'object': .*leave it out",

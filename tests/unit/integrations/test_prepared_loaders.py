@@ -9,6 +9,7 @@ from support.lazy import Lazy
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.errors import NotElastic
+from elaswave.job import loop_of
 
 accelerate = Lazy("accelerate")
 elastic = Lazy("elaswave.integrations.accelerate")
@@ -84,3 +85,29 @@ def test_imitated_ranks_must_all_change_their_gradients_alike(accelerator):
         train(3)
     with pytest.raises(NotElastic, match="was left"):
         accelerator.end_training()
+
+
+def test_batches_count_by_their_weights_and_a_registered_object_is_kept(accelerator):
+    model, registered = torch.nn.Linear(1, 1), torch.nn.Linear(1, 1)
+    loader = DataLoader(torch.arange(1.0, 5.0)[:, None])
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1.0), loader)
+    accelerator.register_for_checkpointing(registered)
+    before = model.weight.item()
+    with accelerator.join_uneven_inputs([model]):
+        for x in loader:
+            with accelerator.accumulate(model):
+                accelerator.weigh(x.item())
+                accelerator.backward(model(x).sum())
+                optimizer.step()
+    assert before - model.weight.item() == pytest.approx((1 + 4 + 9 + 16) / (1 + 2 + 3 + 4))
+    assert registered in loop_of(accelerator.job).kept.modules
+
+
+def test_a_loader_has_a_state_only_if_the_given_one_has(accelerator):
+    with pytest.raises(NotElastic, match="has no state"):
+        accelerator.prepare(DataLoader(range(4))).state_dict()
+    given = DataLoader(range(4))
+    given.load_state_dict, given.state_dict = (state := {}).update, state.copy
+    loader = accelerator.prepare(given)
+    loader.load_state_dict({"at": 2})
+    assert loader.state_dict() == state == {"at": 2}

@@ -84,6 +84,10 @@ def test_another_one_is_not_touched_and_is_named_if_it_has_changed_and_is_no_par
     assert Rank(changed=make(), read=make()).values.restore(rank.held, CPU) == [*rank.held.paths] == named
     assert (undo.put_back(), undo.changed_library_objects()) == ([], ["changed"] * len(named))
     assert rank.values.compared_in_part() == []
+    assert name in LEFT_ALONE or rank.values.library_objects_compared_in_part() == ["read"]
+    del rank.script.changed
+    rank.send()
+    assert "changed.*" not in rank.held.paths
 
 
 @pytest.mark.parametrize(("part", "named"), [(io.StringIO, []), (hashlib.sha256, ["meter.*"])])

@@ -55,6 +55,6 @@ def test_loops_and_evaluations_leave_no_process(kind, leaves):
                 if leaves and step.number % 4 == 2:
                     break
             assert active_children() == []
-            seen = sum(len(y) for _, y in job.share(LOADERS["map"]()))
-            assert seen == len(DATA)
+            evaluation = job.share(LOADERS["map"]())
+            assert [(evaluation.batch_number, len(y)) for _, y in evaluation] == [*enumerate([4] * 6)]
             assert active_children() == []

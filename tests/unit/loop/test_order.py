@@ -105,6 +105,14 @@ def test_an_endless_sampler_is_gone_on_with(sampler, small_pieces):
     assert len({str(batches) for *_, batches in expected}) == 9
 
 
+def test_a_long_epoch_goes_back_to_a_batch_that_it_has_forgotten():
+    reader = order.SamplerReader(DataLoader(range(100), 4, sampler=Untold()), seed=0, epoch=0)
+    epoch = order.LongOrder(reader, [])
+    expected = epoch.get(3)
+    epoch.size(range(50, 53))
+    assert epoch.get(3) == expected
+
+
 def test_an_endless_evaluation_is_refused(small_pieces):
     small_pieces()
     with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:

@@ -661,3 +661,13 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
         snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
         assert snapshots.commit_variables()
     assert snapshots.differing == snapshots.differing_on_all == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
+
+
+def test_a_librarys_module_starts_over_as_a_whole_if_no_survivor_has_its_large_weights():
+    rank = Rank(average=torch.optim.swa_utils.AveragedModel(nn.Linear(1000, 100)), count=0)
+    rank.script.count += 1
+    rank.script.average.update_parameters(nn.Linear(1000, 100))
+    rank.send(times=20)
+    assert rank.values.drop_incomplete_modules(rank.held, of_survivor=rank.held) == []
+    assert rank.values.drop_incomplete_modules(rank.held, of_survivor=RankValues()) == ["average"]
+    assert [*rank.held.paths] == ["count"]
