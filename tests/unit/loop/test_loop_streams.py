@@ -1,5 +1,7 @@
 """Streams are read on from a state with the same bits, and by each worker only where its batches are from."""
 
+import pickle
+from contextlib import nullcontext
 from itertools import accumulate, chain, pairwise, zip_longest
 
 import pytest
@@ -10,7 +12,8 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate, get_w
 
 import elaswave
 from elaswave.errors import ConfigError
-from elaswave.script.data.batches import Batches
+from elaswave.script.data.batches import Batches, SeededBatches
+from elaswave.script.data.interleaved import ProcessReader
 from elaswave.script.data.streams import ShardedStream, WholeStream
 
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
@@ -319,3 +322,14 @@ def test_the_state_of_a_loader_without_a_job_is_refused():
 def plain():
     net = nn.Sequential(nn.Linear(1, 4), nn.Dropout(0.2), nn.Linear(4, 1))
     return {"net": net.state_dict(), "optimizer": torch.optim.Adam(net.parameters(), lr=0.1).state_dict()}
+
+
+def test_readers_reach_a_loaders_process_that_is_no_fork_without_their_process_group():
+    def as_rank(_):  # can't be pickled
+        return nullcontext()
+
+    indexed = SeededBatches(DataLoader(range(8), 2), 0, as_rank)
+    assert pickle.loads(pickle.dumps(indexed)).__getitems__([(0, 1), 2, 3]).tolist() == [2, 3]
+    streamed = ProcessReader(DataLoader(rows(), 2), 0, [rows()], as_rank)
+    (batch,), *_ = pickle.loads(pickle.dumps(streamed)).__getitems__([(0, 0)])
+    assert batch["a"].tolist() == [0, 1]

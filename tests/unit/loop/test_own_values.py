@@ -21,7 +21,7 @@ from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
 from elaswave.script.loop import neighbour_notes, rank_snapshots
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture import outbox
+from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.own_values import OwnValues, RankValues
 
 Pair = namedtuple("Pair", "first second")
@@ -421,7 +421,9 @@ def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
     assert ([*rank.values.too_large], [*rank.held.paths]) == (["rows"], ["losses"])
 
 
-def test_a_change_in_the_middle_of_a_long_list_is_found_at_once():
+@pytest.mark.parametrize("compare", [lists.begins_with_ids, lists._has_ids], ids=["here", "without the known layout"])
+def test_a_change_in_the_middle_of_a_long_list_is_found_at_once(compare, monkeypatch):
+    monkeypatch.setattr(holders, "begins_with_ids", compare)
     rank = Rank(table=[0] * 8000, losses=[])
     rank.script.losses += [0.5] * 5000
     rank.send(times=10)

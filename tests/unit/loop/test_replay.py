@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.config import ScriptState
+from elaswave.errors import ConfigError
 from elaswave.script.replay import budget, journal, numbers
 from elaswave.script.replay.budget import Budget
 from elaswave.script.replay.journal import Journal, MissingLines, Skip
@@ -201,6 +202,29 @@ def test_a_resumed_run_computes_batches_only_where_the_script_relies_on_them(hab
     assert len(os.read(reader, 99)) == batches + 2
     os.close(reader)
     os.close(writer)
+
+
+def test_a_resumed_run_may_begin_at_a_checkpoint_of_the_script_but_must_come_to_the_jobs(tmp_path, monkeypatch):
+    def train(first_step, epochs, *settings):
+        torch.manual_seed(0)
+        model, done = nn.Linear(2, 1), first_step
+        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.01), DataLoader(torch.randn(40, 2))
+        with ew.join(ew.load_config(None, ["--run.progress=false", *settings])) as job:
+            job.keep(model, optimizer)
+            for epoch in range(first_step // 40, epochs):
+                for step in job.steps(loader, epoch=epoch, after=done % 40):
+                    for x in step:
+                        model(x).square().mean().backward()
+                    optimizer.step()
+                    done += 1
+        return done, model.weight.tolist()
+
+    monkeypatch.chdir(tmp_path)
+    expected = train(0, 2, "--checkpoint.every_steps=75", "--checkpoint.folder=saved")
+    resume = "--checkpoint.resume=saved/step-00000075"
+    assert train(65, 2, resume) == expected
+    with pytest.raises(ConfigError, match="training loop 2, which the script does not come to"):
+        train(0, 1, resume)
 
 
 def test_a_thread_of_the_script_may_change_its_containers_at_any_time():

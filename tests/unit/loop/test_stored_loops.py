@@ -176,3 +176,22 @@ def test_a_resumed_run_knows_what_the_script_has_changed(tmp_path: Path):
     with pytest.raises(SystemExit):
         train(*words, stop_at=3)
     assert train(*words) == [1, 2, 3, 4, 5, 6]
+
+
+def test_without_a_replay_a_resumed_run_has_the_group_that_its_optimizer_got_later(tmp_path: Path):
+    def weights_after(*words: str) -> list[float]:
+        torch.manual_seed(0)
+        model = nn.Linear(1, 1)
+        optimizer = torch.optim.Adam([model.weight])
+        with ew.join(ew.load_config(None, ["--run.progress=false", "--elasticity.script_state=off", *words])) as job:
+            job.keep(model, optimizer)
+            for step in job.steps(DataLoader(torch.ones(6, 1))):
+                for x in step:
+                    model(x).square().mean().backward()
+                optimizer.step()
+                if step.number == 2:
+                    optimizer.add_param_group({"params": [model.bias], "lr": 0.1})
+        return [model.weight.item(), model.bias.item()]
+
+    expected = weights_after(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=4")
+    assert weights_after(f"--checkpoint.resume={tmp_path}/step-00000004") == expected
