@@ -12,7 +12,7 @@ from test_rank_group import ELASTIC
 
 SCRIPT = str(ROOT / "tests/support/rank_data_script.py")
 CASES = {
-    "trainer": "sampling,own class,sampler,subclass,stream,split",
+    "trainer": "sampling,own class,sampler,subclass,stream,split,prepared",
     "lightning": "own class,sampler,subclass,stream,given",
     "fabric": "stream,sampler,subclass",
 }
@@ -89,7 +89,9 @@ def test_a_resume_changes_no_bit(healthy, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.draw(1)
-@pytest.mark.parametrize(("framework", "case"), [("trainer", "sampling"), ("lightning", "own class")])
+@pytest.mark.parametrize(
+    ("framework", "case"), [("trainer", "sampling"), ("trainer", "prepared"), ("lightning", "own class")]
+)
 def test_a_sharded_model_trains_the_same_through_a_kill(framework, case, tmp_path):
     sharded = run(tmp_path / "killed", framework, case, {case: 1}, SHARDED="1")
     assert is_close(sharded[case], run(tmp_path / "stock", framework, case)[case])

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 FRAMEWORK = os.environ["FRAMEWORK"]
 KILLS = json.loads(os.environ.get("KILLS", "{}"))
@@ -68,8 +68,9 @@ class Net(torch.nn.Module):
         self.layer = torch.nn.Linear(3, 4)
 
     def forward(self, x, labels, **options):
-        loss = torch.nn.functional.cross_entropy(self.layer(x).view(-1, 2), labels.view(-1), reduction="sum")
-        return {"loss": loss / options.get("num_items_in_batch", 4)}
+        logits = self.layer(x)
+        loss = torch.nn.functional.cross_entropy(logits.view(-1, 2), labels.view(-1), reduction="sum")
+        return {"loss": loss / options.get("num_items_in_batch", 4), "logits": logits}
 
 
 def die_once(case, step):
@@ -88,6 +89,7 @@ def await_replacement(case, step):
 
 
 def with_trainer(case):
+    import datasets
     import transformers
 
     class Plain(transformers.Trainer):
@@ -98,6 +100,14 @@ def with_trainer(case):
     class Loading(Plain):
         def get_train_dataloader(self):
             return LOADERS[case]()
+
+    class Preparing(Plain):
+        def get_train_dataloader(self):
+            return self.accelerator.prepare(DataLoader(ROWS, 2, sampler=DistributedSampler(ROWS)))
+
+    def count_rounds(prediction, compute_result):
+        sums.append(prediction.predictions.sum().item())
+        return {trainer.compute_metrics.__name__: sum(sums.pop() for _ in sums[:])} if compute_result else {}
 
     class Sampling(Plain):
         def get_batch_samples(self, batches, number, device):
@@ -137,11 +147,23 @@ def with_trainer(case):
         disable_tqdm=True,
         **({"fsdp": True} if IS_SHARDED else {"use_cpu": True}),
     )
-    kind = {"sampling": Sampling, "split": Plain}.get(case, Loading)
-    trainer = kind(Net(), args, train_dataset=ROWS, callbacks=[Waiting()])
+    kind = {"sampling": Sampling, "split": Plain, "prepared": Preparing}.get(case, Loading)
+    trainer = kind(Net(), args, train_dataset=ROWS, eval_dataset=ROWS[:11], callbacks=[Waiting()])
     counts = [len(trainer.get_train_dataloader())] if kind is not Loading else []
+    if case == "prepared":
+        counts.append([batch["x"].sum().item() for batch in trainer.get_train_dataloader()])
+        args.set_evaluate("steps", steps=10, batch_size=2, delay=0)
+        args.batch_eval_metrics, trainer.compute_metrics, sums = True, count_rounds, []
     trainer.train(RESUME and f"{RESUME}/{case}/checkpoint-5")
     counts += [json.loads(path.read_text()) for path in Path(case).glob("checkpoint-10/rank-*")]
+    if case == "prepared":
+        counts += [row["eval_count_rounds"] for row in trainer.state.log_history if "eval_loss" in row]
+        rows = datasets.Dataset.from_list(ROWS[:12]).with_format("torch")
+        trainer.accelerator.dataloader_config.dispatch_batches = False
+        counts.append(trainer.evaluate(rows.to_iterable_dataset(RANKS).with_format("torch"))["eval_count_rounds"])
+        by_lists = DataLoader(rows, None, sampler=BatchSampler(range(12), 2, False), num_workers=1)
+        trainer.get_eval_dataloader = lambda *_: trainer.accelerator.prepare(by_lists)
+        counts.append(trainer.evaluate()["eval_count_rounds"])
     if case == "split":
         counts.append(trainer.evaluate(ROWS[:16])["eval_loss"])
     if case == "subclass":
