@@ -143,6 +143,7 @@ AVERAGE = "shard = model.stem.weight.{}.detach(); self.held['mean'] = self.held.
                 ("trainer.deepspeed.save_checkpoint('x')", "engine.save_checkpoint"),
                 ("trainer.deepspeed.offload_states()", "engine.offload_states"),
                 ("zero.Init()", "zero.Init"),
+                ("model.head.weight.ds_process_group", "ds_process_group"),
                 ("zero.GatheredParameters(model.head.weight, modifier_rank=1).__enter__()", "modifier_rank = 1"),
             )
         ),
@@ -168,14 +169,40 @@ Trainer.get_optimizer_cls_and_kwargs = staticmethod(lambda *_: (Late, {}))
         train(warm, tmp_path, {"stage": 2, "plain": True}, 3, SETUP=setup, ELASWAVE_ELASTICITY=checks)
 
 
+USES_STAGE_3 = {
+    "INSTEAD": "config['zero_optimization']['stage3_gather_16bit_weights_on_model_save'] = True",
+    "BEFORE_UPDATE": "w = model.stem.weight; utils.safe_set_local_grad(w, utils.safe_get_local_grad(w).abs())",
+    "DURING": """
+from transformers.integrations import deepspeed_config
+engine, own = trainer.deepspeed, torch.tensor([deepspeed.comm.get_rank() + 1.0])
+results["gathered"] = [*torch.zeros(deepspeed.comm.get_world_size(), 1)]
+deepspeed.comm.all_gather(results["gathered"], own)
+deepspeed.comm.broadcast(own, 1)
+results.update(sent=own, norm=float(engine.get_global_grad_norm()), state=trainer.accelerator.get_state_dict(engine))
+results["stage"] = deepspeed_config()["zero_optimization"]["stage"]
+results["precision"] = engine.bfloat16_enabled(), engine.fp16_enabled()
+results["gathers"] = engine.zero_gather_16bit_weights_on_model_save()
+engine.save_16bit_model(folder, "whole.pt")
+with torch.no_grad():
+    results["loss"] = engine(**samples[0])["loss"]
+trainer.accelerator.state.distributed_type = DistributedType.DEEPSPEED
+""",
+}
+
+
 @pytest.mark.slow
-def test_what_the_main_worker_sets_before_the_training_reaches_all_shards(warm: Starter, tmp_path: Path):
+def test_the_functions_of_stage_3_and_what_the_main_worker_sets_before_are_as_with_deepspeed(
+    warm: Starter, tmp_path: Path
+):
     setup = """
 with zero.GatheredParameters(model.towers[1].weight, modifier_rank=0):
     if deepspeed.comm.get_rank() == 0:
         model.towers[1].weight.data.fill_(3)
 """
-    results = train(warm, tmp_path, {"stage": 3, "plain": True, "max_steps": 2}, SETUP=setup)
+    arguments = {"stage": 3, "plain": True, "max_steps": 2, "max_grad_norm": 1e9}
+    results = train(warm, tmp_path / "job", arguments, SETUP=setup, **USES_STAGE_3)
+    real = train_with_deepspeed(warm, tmp_path / "real", arguments, SETUP=setup, **USES_STAGE_3)
+    assert_close(results, real, rtol=1e-4, atol=1e-5)
     assert results["results.pt"]["towers.1.weight"].eq(3).all()
 
 
