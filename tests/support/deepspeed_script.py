@@ -98,16 +98,21 @@ def main(argv: Sequence[str]) -> int:
             die_in_save(job, int(step))
         for attempt in job.attempts():
             with attempt:
+                losses = []
                 for number in attempt.micro_batches:
                     x, y = batch(attempt.step, number)
                     scores = engine(x)
                     loss = cross_entropy(scores, y)
                     engine.backward(loss)
                     engine.step()
+                    losses.append(loss.item())
                 if config.run.name.startswith("saved") and attempt.step % 2 == 0:
                     engine.save_checkpoint(f"{os.environ['ELASWAVE_RUN_FOLDER']}/saved")
                 if config.run.name.startswith("told") and attempt.step == 4:
                     os.kill(os.getpid(), signal.SIGTERM)  # as a cluster does with every process of a job
+            assert job.batch.num_micro_batches == 7
+            if len(losses) == 7 and job.member.step == attempt.step:  # a single worker has them all
+                assert abs(attempt.loss - sum(losses) / 7) < 1e-6
             if config.run.name.startswith("left") and attempt.step == 5:
                 break
     return 0
