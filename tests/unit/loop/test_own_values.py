@@ -21,7 +21,7 @@ from elaswave.base.device import CPU
 from elaswave.errors import ProtocolError
 from elaswave.script.loop import neighbour_notes, rank_snapshots
 from elaswave.script.variables import objects
-from elaswave.script.variables.capture import outbox
+from elaswave.script.variables.capture import holders, lists, outbox
 from elaswave.script.variables.own_values import OwnValues, RankValues
 
 Pair = namedtuple("Pair", "first second")
@@ -421,7 +421,9 @@ def test_beyond_the_limit_for_all_the_largest_value_goes(monkeypatch):
     assert ([*rank.values.too_large], [*rank.held.paths]) == (["rows"], ["losses"])
 
 
-def test_a_change_in_the_middle_of_a_long_list_is_found_at_once():
+@pytest.mark.parametrize("compare", [lists.begins_with_ids, lists._has_ids], ids=["here", "without the known layout"])
+def test_a_change_in_the_middle_of_a_long_list_is_found_at_once(compare, monkeypatch):
+    monkeypatch.setattr(holders, "begins_with_ids", compare)
     rank = Rank(table=[0] * 8000, losses=[])
     rank.script.losses += [0.5] * 5000
     rank.send(times=10)
@@ -661,3 +663,13 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
         snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
         assert snapshots.commit_variables()
     assert snapshots.differing == snapshots.differing_on_all == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
+
+
+def test_a_librarys_module_starts_over_as_a_whole_if_no_survivor_has_its_large_weights():
+    rank = Rank(average=torch.optim.swa_utils.AveragedModel(nn.Linear(1000, 100)), count=0)
+    rank.script.count += 1
+    rank.script.average.update_parameters(nn.Linear(1000, 100))
+    rank.send(times=20)
+    assert rank.values.drop_incomplete_modules(rank.held, of_survivor=rank.held) == []
+    assert rank.values.drop_incomplete_modules(rank.held, of_survivor=RankValues()) == ["average"]
+    assert [*rank.held.paths] == ["count"]
