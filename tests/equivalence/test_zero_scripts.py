@@ -172,7 +172,6 @@ Trainer.get_optimizer_cls_and_kwargs = staticmethod(lambda *_: (Late, {}))
 
 USES_STAGE_3 = {
     "INSTEAD": "config['zero_optimization']['stage3_gather_16bit_weights_on_model_save'] = True",
-    "BEFORE_UPDATE": "w = model.stem.weight; utils.safe_set_local_grad(w, utils.safe_get_local_grad(w).abs())",
     "DURING": """
 from transformers.integrations import deepspeed_config
 engine, own = trainer.deepspeed, torch.tensor([deepspeed.comm.get_rank() + 1.0])
@@ -201,7 +200,14 @@ with zero.GatheredParameters(model.towers[1].weight, modifier_rank=0):
         model.towers[1].weight.data.fill_(3)
 """
     arguments = {"stage": 3, "plain": True, "max_steps": 2, "max_grad_norm": 1e9}
-    results = train(warm, tmp_path / "job", arguments, SETUP=setup, **USES_STAGE_3)
+    sets_gradient = """
+weight = model.stem.weight
+gradient = utils.safe_get_local_grad(weight).clone()
+utils.safe_set_local_grad(weight, 2 * gradient)
+assert gradient.any() and utils.safe_get_local_grad(weight).equal(2 * gradient)
+utils.safe_set_local_grad(weight, gradient)
+"""  # not for DeepSpeed, whose engine has stepped before this hook
+    results = train(warm, tmp_path / "job", arguments, SETUP=setup, BEFORE_UPDATE=sets_gradient, **USES_STAGE_3)
     real = train_with_deepspeed(warm, tmp_path / "real", arguments, SETUP=setup, **USES_STAGE_3)
     assert_close(results, real, rtol=1e-4, atol=1e-5)
     assert results["results.pt"]["towers.1.weight"].eq(3).all()

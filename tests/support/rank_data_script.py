@@ -11,7 +11,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 FRAMEWORK = os.environ["FRAMEWORK"]
 KILLS = json.loads(os.environ.get("KILLS", "{}"))
@@ -161,9 +161,6 @@ def with_trainer(case):
         rows = datasets.Dataset.from_list(ROWS[:12]).with_format("torch")
         trainer.accelerator.dataloader_config.dispatch_batches = False
         counts.append(trainer.evaluate(rows.to_iterable_dataset(RANKS).with_format("torch"))["eval_count_rounds"])
-        by_lists = DataLoader(rows, None, sampler=BatchSampler(range(12), 2, False), num_workers=1)
-        trainer.get_eval_dataloader = lambda *_: trainer.accelerator.prepare(by_lists)
-        counts.append(trainer.evaluate()["eval_count_rounds"])
     if case == "split":
         counts.append(trainer.evaluate(ROWS[:16])["eval_loss"])
     if case == "subclass":

@@ -331,5 +331,6 @@ def test_readers_reach_a_loaders_process_that_is_no_fork_without_their_process_g
     indexed = SeededBatches(DataLoader(range(8), 2), 0, as_rank)
     assert pickle.loads(pickle.dumps(indexed)).__getitems__([(0, 1), 2, 3]).tolist() == [2, 3]
     streamed = ProcessReader(DataLoader(rows(), 2), 0, [rows()], as_rank)
+    streamed.bookmarks = {}
     (batch,), *_ = pickle.loads(pickle.dumps(streamed)).__getitems__([(0, 0)])
     assert batch["a"].tolist() == [0, 1]
