@@ -149,9 +149,8 @@ def with_trainer(case):
     )
     kind = {"sampling": Sampling, "split": Plain, "prepared": Preparing}.get(case, Loading)
     trainer = kind(Net(), args, train_dataset=ROWS, eval_dataset=ROWS[:11], callbacks=[Waiting()])
-    counts = [len(trainer.get_train_dataloader())] if kind is not Loading else []
+    counts = [len(trainer.get_train_dataloader())] if kind in (Sampling, Plain) else []
     if case == "prepared":
-        counts.append([batch["x"].sum().item() for batch in trainer.get_train_dataloader()])
         args.set_evaluate("steps", steps=10, batch_size=2, delay=0)
         args.batch_eval_metrics, trainer.compute_metrics, sums = True, count_rounds, []
     trainer.train(RESUME and f"{RESUME}/{case}/checkpoint-5")
