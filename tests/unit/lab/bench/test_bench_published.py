@@ -12,6 +12,13 @@ def test_margins_of_whole_cuts_are_near_the_published_ones(bench):
     assert all(one["source"].startswith("https://") and one["setup"] for one in result["config"].values())
 
 
+@pytest.mark.slow
+def test_recycle_leads_oobleck_and_llama_keeps_about_as_much_time_as_published(bench):
+    recycle, _, llama = bench("published", FIGURES=slice(2, 5))["contenders"].values()
+    assert 1 < recycle["simulated"]["median"] < recycle["published"]["median"]
+    assert llama["simulated"]["median"] == pytest.approx(0.9, abs=0.02)
+
+
 def test_a_failure_a_minute_spoils_a_step_in_six(bench):
     ((name, found),) = bench("published", FIGURES=slice(-2, -1))["contenders"].items()
     assert "one failure a minute" in name

@@ -50,7 +50,9 @@ def test_a_lane_learns_what_it_would_alone(name):
 
 
 def test_a_run_is_a_function_of_setting_and_seed():
-    assert train(SMALL, SETTINGS["ewc"], [5]) == train(SMALL, SETTINGS["ewc"], [5])
+    (run,) = train(SMALL, SETTINGS["ewc"], [5])
+    assert [run] == train(SMALL, SETTINGS["ewc"], [5])
+    assert perceptrons.accuracy(SMALL, SETTINGS["ewc"], [5]) == pytest.approx(sum(run.matrix[-1]) / 2)
 
 
 def test_a_lost_state_changes_what_comes_after_the_switch_alone():
@@ -206,10 +208,10 @@ def test_language_models_of_a_tiny_size(monkeypatch):
     monkeypatch.setattr(language, "EWC_STRENGTH", 1e5)  # at this size only very stiff springs show
     found = language.run(0, TINY)
     assert list(found) == ["base", "LoRA", language.UNHELD, "EWC-LoRA", "all weights"]
-    assert found == language.run(0, TINY)
     moved = {name: abs(of["old_perplexity"] / found["base"]["old_perplexity"] - 1) for name, of in found.items()}
     assert moved["EWC-LoRA"] < 0.3 * moved[language.UNHELD]
-    targets = language.targets([found])
+    targets = language.part([0], TINY).targets
+    assert targets == language.targets([found]), "a second run gives the same"
     assert [target.goal for target in targets] == ["<= 2", "<= 0.2", "<= 0.2", ">= 0.8"]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 import pytest
 import torch
 
+from elaswave.lab.playback import recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
 from elaswave.lab.playback.python_calls import count_calls
@@ -84,6 +85,18 @@ def test_a_host_that_waits_launches_nothing_meanwhile():
     step = played(voting)
     assert step.step_s == pytest.approx(8 + WAKE_S)
     assert (step.kernels_s, step.launches, step.host_waits, step.agreements) == (7, 2, 1, 1)
+
+
+@pytest.mark.parametrize(("call", "waits"), [("stream", True), ("device", True), ("query", False)])
+def test_a_host_waits_when_it_synchronizes_and_not_when_it_asks(call, waits, monkeypatch):
+    def waiting(trace: Trace) -> None:
+        monkeypatch.setattr(recorded_device, "TRACE", trace)
+        trace.launch(Kind.KERNEL, "compute", 5)
+        stream = recorded_device.current_stream()
+        calls = {"stream": stream.synchronize, "device": recorded_device._synchronize}
+        calls.get(call, stream.record_event().query)()
+
+    assert played(waiting).host_waits == waits
 
 
 def test_many_short_kernels_take_the_time_of_their_launches():
