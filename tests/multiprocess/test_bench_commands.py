@@ -58,3 +58,61 @@ def test_consistency_finds_equal_bits_and_the_faulty_processor(bench):
     assert min(rows["elaswave"]["faults"], rows["healthy"]["compared"]) > 0
     assert rows["products, 1 value in 100"]["found"] == 1
     assert sum("cost_percent" in row for row in rows.values()) == 4
+
+
+def test_throughput_takes_a_job_through_all_phases(bench):
+    grid = "throughput.JOB_GRIDS['4x1'] = throughput.Grid(replicas=4, stages=1, layers=2, micro_batches=8)"
+    rows, targets = bench("throughput --jobs 4x1", grid, "throughput_jobs.JOINERS = 1")
+    phases = ["healthy", "one at half speed", "after a failure", "after scale-out"]
+    assert [*rows][:4] == [f"elaswave, 4x1, {phase}" for phase in phases]
+    assert [*targets] == [f"share of the bound, 4x1, {phase}" for phase in phases[1:]]
+
+
+def test_growth_sets_each_size_beside_the_usual_one(bench):
+    small = "growth.STEPS = growth.MANY_STEPS = growth.BASE['training']['steps'] = 12", "growth.TEXT_BYTES = 1 << 16"
+    few = "growth.TIMES = 2", "growth.GROWN = dict.fromkeys(['a step', 'a recovery'], {'model': {'layers': 4}})"
+    words = "growth --repetitions 1 --parts size workers --workers 8"
+    rows, targets = bench(words, *small, *few, "worker_costs.KINDS = ['loop']")
+    assert rows.pop("real workers: loop on 8")["messages"] > 0
+    assert [*targets] == [f"{name}, {key}" for name in rows if f"2 times {name}" in rows for key in rows[name]]
+    assert (len(rows), len(targets)) == (2 * 7, 9)
+
+
+def test_overhead_trains_the_same_in_loops_and_in_deepspeed(bench):
+    loops = [f"{name}, loop, {model}" for model in ("ResNet", "transformer") for name in ("elaswave fast", "torch DDP")]
+    names = [*loops, "elaswave exact, loop, sharded transformer", "torch FSDP2, sharded transformer"]
+    names += ["torch DDP", "deepspeed ZeRO-1"]
+    words = f"overhead --repetitions 1 --steps 1 --config small.toml --contenders {shlex.join(names)}"
+    batches = "trainers.DataLoader = lambda data, _, make=trainers.DataLoader: make(data, 2)"
+    assert [*bench(words, batches)[0]] == names  # it refuses losses that differ
+
+
+@pytest.mark.draw(3)
+@pytest.mark.parametrize(
+    ("contender", "words"),
+    [
+        ("elaswave sharded, as on GPUs", "--growth 4"),
+        ("elaswave unedited", "--sizes 0.1"),
+        ("fsdp restart", ""),
+        ("deepspeed universal", ""),
+        ("deepspeed kept", ""),
+    ],
+)
+def test_mttr_sees_a_contender_recover_from_a_kill(bench, contender, words):
+    words = f"mttr --workers 2 --repetitions 1 --contenders '{contender}' {words}"
+    row, *grown = bench(words, "mttr.FAULTS = 1")[0].values()
+    assert row["mttr_s"] > 0
+    assert ("back_s" in row) == ("universal" not in contender), "only that one goes on with fewer workers"
+    assert ("limit_s" in row) == ("--sizes" in words)
+    assert ["redo_s" in phases for phases in grown] == [True] * ("--growth" in words)
+
+
+def test_growth_resumes_a_run_and_replaces_a_worker(bench):
+    rows, targets = bench("growth --repetitions 1 --parts length --front-ends loop --steps 4")
+    assert [*rows["loop at step 4"]] == ["resume_s", "replacement_s", "the library's resume_s"]
+    assert len(targets) == 4
+
+
+def test_start_reaches_the_first_step_by_every_launcher(bench):
+    rows, _ = bench("start --workers 1 --repetitions 1")
+    assert [*rows] == ["torchrun, DDP", "torchrun, elaswave", "elaswave run"]
