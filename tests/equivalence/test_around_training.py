@@ -8,6 +8,7 @@ import pytest
 import torch
 from support import warm
 from support.agents import COLD
+from support.combinations import slow
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.links import tree
@@ -21,10 +22,6 @@ Path(f"{0}-{{dist.get_rank()}}").touch()
 dist.barrier()
 assert sorted(map(str, Path().glob("{0}-*"))) == ["{0}-0", "{0}-1"]
 """
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def run(

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.agents import Agents
+from support.combinations import slow
 from support.training import ROOT, WAIT_TIMEOUT_S, MiniJob, Starter, digests, wait_until
 
 from elaswave.errors import BenchError
@@ -67,10 +68,6 @@ def test_a_live_owner_keeps_its_folder_and_a_frozen_one_loses_it(starter: Starte
         with pytest.raises(BenchError, match=r"another job has taken over.*run 'third'"):
             first.wait()
     assert saved(tmp_path) == {6: "third", 8: "third"}
-
-
-def slow(*values: object):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 @pytest.mark.slow

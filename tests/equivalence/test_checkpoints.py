@@ -31,7 +31,7 @@ def steps_in(folder: Path) -> list[int]:
     return [read_manifest(path).step for path in folders.list_checkpoints(folder / folders.SUBFOLDER)]
 
 
-@pytest.mark.parametrize("workers", [1, 4])
+@pytest.mark.parametrize("workers", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_any_number_of_workers_goes_on_with_the_same_bits(
     starter: Starter, tmp_path: Path, reference: dict[int, str], workers: int
 ):

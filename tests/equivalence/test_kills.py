@@ -7,7 +7,7 @@ from itertools import cycle
 from pathlib import Path
 
 import pytest
-from support.combinations import every_second, only
+from support.combinations import only
 from support.training import MiniJob, Starter, check_rounds, digests, fault
 
 from elaswave.config import SnapshotMode
@@ -26,7 +26,8 @@ def test_two_at_once(starter: Starter, folder: Path) -> None:
     check_rounds(starter, folder, [fault([1, 2], part, until=3) for part in ("backward", "vote", "gather", "snapshot")])
 
 
-@pytest.mark.parametrize(("mode", "victims"), every_second(SnapshotMode, [([2], [1, 2]), ([1, 2], [2])]), ids=str)
+@pytest.mark.parametrize("victims", only(([2], [1, 2]), of=[([2], [1, 2]), ([1, 2], [2])]), ids=str)
+@pytest.mark.parametrize("mode", SnapshotMode, ids=str)
 def test_a_committed_step_is_never_computed_again(
     starter: Starter, folder: Path, mode: str, victims: tuple[list[int], list[int]]
 ) -> None:

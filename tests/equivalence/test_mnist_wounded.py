@@ -12,6 +12,7 @@ from elaswave.run.monitor.history import config_toml
 pytest.importorskip("mlxtend")
 
 
+@pytest.mark.slow
 def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> None:
     values = load(payloads.FOLDER / "rotated_mnist.toml").model_dump(mode="json")
     values["training"]["steps"] = 12

@@ -63,6 +63,7 @@ def test_kills_change_no_bit(healthy, kills, tmp_path):
     assert run(tmp_path, cases=",".join(kills), kills=kills) == {case: healthy[1][case] for case in kills}
 
 
+@pytest.mark.slow
 def test_one_worker_for_two_ranks_changes_no_bit(healthy, tmp_path):
     assert run(tmp_path, 1, ELASWAVE_WORKERS="2") == healthy[1]
 

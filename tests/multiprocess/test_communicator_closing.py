@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from support.combinations import in_turns
 from support.ranks import Rank, Ranks, start, worker_id
 
 from elaswave.base.clock import SYSTEM
@@ -42,8 +41,8 @@ OPERATIONS: dict[str, Callable[[Group, torch.Tensor], object]] = {
 }
 
 
-@pytest.mark.draw(4)
-@pytest.mark.parametrize(("operation", "transport"), in_turns(OPERATIONS, ["auto", "shm", "tcp"]))
+@pytest.mark.parametrize("transport", ["auto", "shm", "tcp"])
+@pytest.mark.parametrize("operation", OPERATIONS)
 def test_a_wait_for_a_member_that_has_closed_ends(operation: str, transport: str) -> None:
     """The link's end is reported, and the wait is over long before its timeout although no view has come."""
 

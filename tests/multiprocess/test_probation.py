@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from support.combinations import slow
 from support.launch_job import ToyJob
 
 from elaswave.launch.agent.probation import suspicious_failure
@@ -41,10 +42,6 @@ STOCK = "stock: 2 [] False"
 def _the_user_has_set_no_variable(monkeypatch):
     """A script rightly keeps those that its launcher inherits."""
     monkeypatch.delenv("FLASH_ATTENTION_DETERMINISTIC", raising=False)
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def run(job, condition, failure=RAISE, options=(), refused=False, **variables):

@@ -1,6 +1,7 @@
 """All nodes of a job fall back together, and their processes form one process group."""
 
 import pytest
+from support.combinations import slow
 from support.launch_job import ToyJob
 
 from elaswave.launch.restarts.agent.round_runner import AGAIN
@@ -26,10 +27,6 @@ for step, x in enumerate(loader, 1):
 print("trained:", is_elastic, accelerator.gather(torch.tensor([accelerator.process_index])).tolist())
 accelerator.end_training()
 """
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def run(job, habits, restarts=100):

@@ -32,7 +32,6 @@ from elaswave.run.event_fields import Death, Error
 if TYPE_CHECKING:
     from support.simulation.world import World
 
-EXIT_NOTICE_S = 0.002
 RESTART_S = 0.4
 MOMENT_S = 1e-5
 """No process gets to run twice in less than this: a deadline that stays in the past must not stop the time."""

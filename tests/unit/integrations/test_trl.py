@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 import support.fake_vllm  # noqa: F401
 import torch
+from support.combinations import slow
 from support.generation_servers import StandInServer
 from support.lazy import Lazy, needs
 
@@ -49,10 +50,6 @@ def trained(trainer, **options):
 
 def sizes(accumulation, parts=None, iterations=1):
     return {"gradient_accumulation_steps": accumulation, "steps_per_generation": parts, "num_iterations": iterations}
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def assert_alike(job, plain, names=None):

@@ -6,6 +6,7 @@ from itertools import accumulate, chain, pairwise, zip_longest
 
 import pytest
 import torch
+from support.combinations import slow
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
@@ -131,10 +132,6 @@ def test_loader_processes_that_would_split_a_stream_again_are_refused(monkeypatc
     monkeypatch.setattr("elaswave.script.data.streams.get_worker_info", lambda: "process 1 of 2")
     with pytest.raises(ConfigError, match="set num_workers=0"):
         Batches(DataLoader(rows(), 4), 7, ahead, 4).get((0, 0))
-
-
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def in_files(*sizes):
