@@ -1,19 +1,13 @@
 """A replacement reads the data of a framework's loop as the others do: at their epoch, and their place in a stream."""
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.training import ROOT, MiniJob, Starter, digests, fault
+from support.training import ROOT, MiniJob, Starter, digests, fault, warm_starter
 
 SCRIPT = str(ROOT / "tests/support/epochs_script.py")
 
-
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
-    process = Starter("datasets", "transformers.trainer", "elaswave.integrations.transformers")
-    yield process
-    process.close()
+warm = warm_starter("datasets", "transformers.trainer", "elaswave.integrations.transformers")
 
 
 @pytest.mark.slow

@@ -1,21 +1,14 @@
 """Data of `datasets` and loaders of torchdata give the bits of one process when workers are lost and replaced."""
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.training import ROOT, MiniJob, Starter, digests, fault
+from support.training import ROOT, MiniJob, Starter, digests, fault, warm_starter
 
 SCRIPT = str(ROOT / "tests/support/datasets_script.py")
 
-
-@pytest.fixture
-def warm() -> Iterator[Starter]:
-    """A process that has imported what each of the ten workers would import."""
-    process = Starter("elaswave.engines.sharded.engine", "datasets", "torchdata.stateful_dataloader")
-    yield process
-    process.close()
+warm = warm_starter("elaswave.engines.sharded.engine", "datasets", "torchdata.stateful_dataloader")
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 from support import given_times, tied_pipeline
 from support.lazy import Lazy, needs
-from support.training import ROOT, MiniJob, Starter, fault
+from support.training import ROOT, MiniJob, Starter, fault, warm_starter
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, load
 from elaswave.core.choice import Choice
@@ -33,12 +32,7 @@ SEED = 56
 """Of a schedule in which somebody dies, leaves and comes."""
 SCRIPT = "support.deepspeed_script"
 
-
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
-    process = Starter("support.deepspeed_warm")
-    yield process
-    process.close()
+warm = warm_starter("support.deepspeed_warm")
 
 
 def run(warm: Starter, folder: Path, name: str, *words: str, workers: int = 3, **options: object) -> History:

@@ -1,20 +1,14 @@
 """A job too large for a full mesh survives a kill with the bits of one process, and its workers send no more."""
 
-from contextlib import closing
-
 import pytest
-from support.training import Starter
+from support.training import warm_starter
 
 from elaswave.lab.bench import worker_costs
 
 SMALL, LARGE = 8, 20
 LAYERS = 2
 
-
-@pytest.fixture(scope="module")
-def starter():
-    with closing(Starter(*worker_costs.IMPORTS)) as process:
-        yield process
+starter = warm_starter(*worker_costs.IMPORTS)
 
 
 @pytest.mark.slow

@@ -1,25 +1,20 @@
 """Wherever the main worker is killed, its logs and saves are those of a healthy job, but for repeated lines."""
 
 import csv
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
 import pytest
 import torch
 from support.torchrun_job import TrainJob
-from support.training import ROOT, MiniJob, Starter
+from support.training import ROOT, MiniJob, Starter, warm_starter
 
 SCRIPT = str(ROOT / "tests/support/main_worker_script.py")
 EVERYWHERE = ("setup", "batch-3", "before-step-5", "after-step-7", "before-epoch-8", "before-end")
 slow = pytest.mark.slow
 
-
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
-    process = Starter("accelerate", "transformers.trainer", "lightning.pytorch")
-    yield process
-    process.close()
+warm = warm_starter("accelerate", "transformers.trainer", "lightning.pytorch")
 
 
 def run(starter: Starter, folder: Path, kind: str, *kills: str, workers: int = 2, **options: object) -> str:

@@ -1,8 +1,6 @@
 """A new worker's first step is checked by one more batch or by the sums of an interrupted step, and no bit changes."""
 
 import re
-from collections.abc import Iterator
-from contextlib import closing
 from functools import cache
 from pathlib import Path
 
@@ -17,12 +15,6 @@ SCRIPT = str(ROOT / "tests/support/counted_script.py")
 BITS = re.compile(r"^bits .*", re.MULTILINE)
 BATCHES = 4  # of a step, one for each worker
 slow = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def starter() -> Iterator[Starter]:
-    with closing(Starter("elaswave.engines.sharded.engine")) as process:
-        yield process
 
 
 @cache

@@ -2,7 +2,6 @@
 
 import json
 import socket
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import torch
 from support import warm
 from support.lazy import needs
 from support.torchrun_job import ROOT, TrainJob
-from support.training import Starter
+from support.training import Starter, warm_starter
 from test_real_ranks import resuming
 from torch.testing import assert_close
 
@@ -30,11 +29,7 @@ LAUNCHED = {
 }
 slow = pytest.mark.slow
 
-
-@pytest.fixture(scope="module")
-def starter() -> Iterator[Starter]:
-    with closing(Starter("transformers.trainer", "transformers.models.llama.modeling_llama")) as process:
-        yield process
+starter = warm_starter("transformers.trainer", "transformers.models.llama.modeling_llama")
 
 
 @pytest.fixture(scope="module")

@@ -2,7 +2,6 @@
 
 import re
 import signal
-from collections.abc import Iterator
 from contextlib import closing
 from itertools import product
 from pathlib import Path
@@ -11,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.lazy import needs
-from support.training import ROOT, MiniJob, Starter, fault
+from support.training import ROOT, MiniJob, Starter, fault, warm_starter
 
 from elaswave.launch.agent.started_script import StartedScript
 
@@ -31,11 +30,7 @@ LAUNCHED = {
 slow = pytest.mark.slow
 drawn = [slow, pytest.mark.draw(1)]
 
-
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
-    with closing(Starter("lightning", "accelerate", "elaswave.engines.sharded.engine")) as starter:
-        yield starter
+warm = warm_starter("lightning", "accelerate", "elaswave.engines.sharded.engine")
 
 
 def train(

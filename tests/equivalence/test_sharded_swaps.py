@@ -3,8 +3,6 @@
 import re
 import signal
 import tomllib
-from collections.abc import Iterator
-from contextlib import closing
 from functools import cache
 from pathlib import Path
 
@@ -18,12 +16,6 @@ SCRIPT = str(ROOT / "tests/support/swapped_script.py")
 BITS = re.compile(r"^bits .*", re.MULTILINE)
 WORKERS = 4
 slow = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def starter() -> Iterator[Starter]:
-    with closing(Starter("elaswave.engines.sharded.engine")) as process:
-        yield process
 
 
 @cache

@@ -9,18 +9,13 @@ from pathlib import Path
 import pytest
 from support.generation_servers import COMPLETIONS
 from support.lazy import needs
-from support.training import Starter, fault
+from support.training import fault, warm_starter
 from support.trl_runs import WoundedRun
 
 pytestmark = [pytest.mark.slow, needs("dev", "trl", "peft")]
 
-
-@pytest.fixture(scope="module")
-def warm():
-    trainers = "trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer", "trl.experimental.online_dpo"
-    process = Starter("support.fake_vllm", "transformers.models.gpt2.modeling_gpt2", "deepspeed", *trainers)
-    yield process
-    process.close()
+TRAINERS = "trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer", "trl.experimental.online_dpo"
+warm = warm_starter("support.fake_vllm", "transformers.models.gpt2.modeling_gpt2", "deepspeed", *TRAINERS)
 
 
 EVALUATES = {"eval_strategy": "steps", "eval_steps": 2, "per_device_eval_batch_size": 4}

@@ -3,7 +3,6 @@
 import json
 import signal
 import socket
-from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ import torch
 from support.agents import COLD
 from support.lazy import needs
 from support.torchrun_job import run_to_end
-from support.training import ROOT, MiniJob, Starter
+from support.training import ROOT, MiniJob, Starter, warm_starter
 from torch.testing import assert_close
 
 from elaswave.errors import BenchError
@@ -24,11 +23,7 @@ pytestmark = needs("dev", "trl", "deepspeed")
 SCRIPT = str(ROOT / "tests/support/zero_script.py")
 EXACTLY = {"rtol": 0, "atol": 0}
 
-
-@pytest.fixture(scope="module")
-def warm() -> Iterator[Starter]:
-    with closing(Starter("transformers.trainer", "deepspeed")) as process:
-        yield process
+warm = warm_starter("transformers.trainer", "deepspeed")
 
 
 def words(folder: Path, arguments: dict) -> list[str]:

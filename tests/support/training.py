@@ -8,11 +8,12 @@ import threading
 import time
 import tomllib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
 from unittest import mock
 
+import pytest
 from support import warm
 from support.job_budget import count_job
 
@@ -42,6 +43,7 @@ __all__ = [
     "fault",
     "in_rounds",
     "wait_until",
+    "warm_starter",
     "with_standbys",
 ]
 
@@ -94,6 +96,16 @@ class Starter(miniature.Starter):
             return super()._start_server(script, modules)
         parent = warm.parent_for(self._environment["PYTHONPATH"], modules)
         return warm.ForkedServer(parent, script, modules, self._environment)
+
+
+def warm_starter(*modules: str):
+    """A fixture for the tests of one file: a `Starter` that has imported these modules."""
+
+    def started() -> Iterator[Starter]:
+        with closing(Starter(*modules)) as starter:
+            yield starter
+
+    return pytest.fixture(started, scope="module")
 
 
 class MiniJob(miniature.MiniJob):
