@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 from support.training import fault
 
 from elaswave.cli import inject
@@ -68,6 +68,13 @@ def test_a_loop_that_loses_workers_has_the_bits_of_one_process(
     assert dict(SPEECH.findall(shown)).items() <= dict(SPEECH.findall(expected)).items()
     assert len([*tmp_path.glob("folder-*")]) == (what == "phases")  # also after its worker was lost
     assert violations(check(job.run_folder)) == []
+
+
+@pytest.mark.slow
+def test_loops_over_tables_and_streams_that_lose_workers_have_the_bits_of_one_process(tmp_path: Path):
+    faults = [([1], "forward", 4), ([0], "reduce", 13), ([2], "forward", 26), ([1], "reduce", 38), ([0], "reduce", 42)]
+    shown = run_to_end(tmp_path, 3, [SCRIPT, "tables"], {"ELASWAVE_SPARES": "0"}, faults=faults)
+    assert bits(shown) == bits(alone("tables")) != set(), shown
 
 
 @pytest.mark.smoke

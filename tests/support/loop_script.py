@@ -1,6 +1,6 @@
 """Loops as people write them, such as images with batch norm, dropout and augmentation. Prints losses and final bits.
 
-Usage: loop_script.py images|phases|mixed|distill|faint|apart|leave-all|leave-one|interrupted|stray [settings]
+Usage: loop_script.py images|phases|mixed|distill|faint|apart|tables|leave-all|leave-one|interrupted|stray [settings]
 """
 
 import copy
@@ -23,7 +23,7 @@ from torch.nn.utils import clip_grad_norm_
 from torch.nn.utils.rnn import pad_sequence
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset, get_worker_info
 
 import elaswave as ew
 from elaswave.state.numerics import in_place_means
@@ -335,6 +335,68 @@ def faint(job):
     return net
 
 
+def tokenized(rows):
+    return {"ids": [[ord(one) % 16 for one in text] for text in rows["text"]]}
+
+
+class Numbers(IterableDataset):
+    """Every loader process reads its part, with noise, and knows where it is."""
+
+    def __init__(self):
+        self.at = 0
+
+    def __iter__(self):
+        info = get_worker_info()
+        while self.at < 70:
+            self.at += 1
+            if self.at % info.num_workers == info.id:
+                yield {"ids": [(self.at * one + int(torch.randint(2, ()))) % 16 for one in range(12)]}
+        self.at = 0
+
+    def state_dict(self):
+        return {"at": self.at}
+
+    def load_state_dict(self, state):
+        self.at = state["at"]
+
+
+def stacked(rows):
+    return torch.tensor([row["ids"] for row in rows])
+
+
+def tables(job):
+    """Data of `datasets`, and loaders of torchdata: a table, streams, and data that has a state of its own."""
+    datasets = import_module("datasets")  # by name, so that no fork server imports them for the other loops
+    stateful_loader = import_module("torchdata.stateful_dataloader").StatefulDataLoader
+    torch.manual_seed(0)
+    table = datasets.Dataset.from_dict({"text": [f"{number * 7919:012d}" for number in range(50)]})
+    stream = table.to_iterable_dataset(num_shards=4).map(tokenized, batched=True, remove_columns=["text"])
+    net = nn.Sequential(nn.Embedding(16, 8), nn.Dropout(0.2), nn.Linear(8, 16))
+    optimizer = torch.optim.AdamW(net.parameters(), lr=0.01)
+
+    def train(steps):
+        for step in steps:
+            for ids in step:
+                loss = cross_entropy(net(ids[:, :-1]).flatten(0, 1), ids[:, 1:].flatten())
+                loss.backward()
+                step.log(loss=loss)
+            optimizer.step()
+            say(job, step)
+            if step.number % 5 == 0:
+                await_members(job, int(os.environ.get("WORLD_SIZE", "1")))
+
+    job.keep(net, optimizer)
+    loader = stateful_loader(table.with_transform(tokenized), 4, shuffle=True, collate_fn=stacked)
+    train(job.steps(loader, batches_per_step=3, epochs=2))
+    shuffled = stream.shuffle(seed=1, buffer_size=8)  # all workers read all of it
+    train(job.steps(DataLoader(shuffled, 4, collate_fn=stacked), batches_per_step=3, steps=5))
+    train(job.steps(DataLoader(stream, 4, collate_fn=stacked, num_workers=1), batches_per_step=4, steps=12))
+    own = stateful_loader(Numbers(), 4, collate_fn=stacked, num_workers=2)
+    train(job.steps(own, batches_per_step=3, steps=12))
+    train(job.steps(DataLoader(stream, 4, collate_fn=stacked), batches_per_step=3))  # until the data ends
+    return net
+
+
 def say(job, step):
     if step.number == int(os.environ.get("COMPLETE_AT", "0")):  # by then a lost worker has been replaced
         await_members(job, int(os.environ["WORLD_SIZE"]))
@@ -344,7 +406,7 @@ def say(job, step):
         sys.stdout.write(f"step {step.number} loss {step['loss'].hex()}\n")
 
 
-OWN = {"phases": phases, "mixed": mixed, "distill": distill, "narrow": narrow, "faint": faint, "apart": apart}
+OWN = {loop.__name__: loop for loop in (phases, mixed, distill, narrow, faint, apart, tables)}
 
 
 def main():
