@@ -82,6 +82,15 @@ def test_kills_change_no_bit(healthy, is_later, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("framework", "kills"), [("trainer", {"epochs": 1, "files": 0}), ("accelerate", {"epochs": 0})]
+)
+def test_a_replacement_reads_the_data_at_the_others_epoch_and_place_in_a_stream(framework, kills, tmp_path):
+    cases = ",".join(kills)
+    assert run(tmp_path / "killed", framework, cases, kills) == run(tmp_path / "healthy", framework, cases)
+
+
+@pytest.mark.slow
 def test_a_resume_changes_no_bit(healthy, tmp_path):
     framework, folder, results = healthy
     if framework == "fabric":

@@ -5,13 +5,14 @@ KILLS has, for some cases, the rank that kills itself in step 3. With RESUME, ea
 
 import json
 import os
+import random
 import signal
 import sys
 from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 FRAMEWORK = os.environ["FRAMEWORK"]
 KILLS = json.loads(os.environ.get("KILLS", "{}"))
@@ -51,6 +52,30 @@ class Halves(IterableDataset):
     def __iter__(self):
         size = len(ROWS) // dist.get_world_size()
         return iter(ROWS[dist.get_rank() * size :][:size])
+
+
+class Reshuffled(Dataset):
+    """Each call changes what the last one has left."""
+
+    def __init__(self):
+        random.seed(0)
+        self.rows = ROWS[:8]
+        self.factor = 0
+
+    def set_epoch(self, epoch):
+        random.shuffle(self.rows)
+        self.factor = 1 + epoch
+
+    def __getitem__(self, index):
+        return self.rows[index] | {"x": self.factor * self.rows[index]["x"]}
+
+    def __len__(self):
+        return len(self.rows)
+
+
+def read(files):
+    for rows in files:
+        yield from (ROWS[row] for row in rows)
 
 
 LOADERS = {
@@ -147,9 +172,14 @@ def with_trainer(case):
         disable_tqdm=True,
         **({"fsdp": True} if IS_SHARDED else {"use_cpu": True}),
     )
-    kind = {"sampling": Sampling, "split": Plain, "prepared": Preparing}.get(case, Loading)
-    trainer = kind(Net(), args, train_dataset=ROWS, eval_dataset=ROWS[:11], callbacks=[Waiting()])
-    counts = [len(trainer.get_train_dataloader())] if kind in (Sampling, Plain) else []
+    data = Reshuffled() if case == "epochs" else ROWS
+    if case == "files":
+        files = [range(40), range(40, 44), range(44, 50)]
+        data = datasets.IterableDataset.from_generator(read, gen_kwargs={"files": files})
+        args.dataloader_num_workers = 2
+    kind = Loading if case in LOADERS else {"sampling": Sampling, "prepared": Preparing}.get(case, Plain)
+    trainer = kind(Net(), args, train_dataset=data, eval_dataset=ROWS[:11], callbacks=[Waiting()])
+    counts = [len(trainer.get_train_dataloader())] if case in ("sampling", "split") else []
     if case == "prepared":
         args.set_evaluate("steps", steps=10, batch_size=2, delay=0)
         args.batch_eval_metrics, trainer.compute_metrics, sums = True, count_rounds, []
@@ -235,6 +265,22 @@ def with_fabric(case):
             optimizer.zero_grad()
             step += 1
     return net, [step]
+
+
+def with_accelerate(case):
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    net = Net()
+    given = net, torch.optim.SGD(net.parameters(), 0.2), DataLoader(Reshuffled(), 2)
+    model, optimizer, loader = accelerator.prepare(*given)
+    for epoch in range(6):
+        for batch in loader:
+            die_once(case, epoch)
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+    return net, []
 
 
 for case in os.environ["CASES"].split(","):
