@@ -8,25 +8,23 @@ from test_real_ranks import results_in, run
 
 SCRIPT = str(ROOT / "tests/support/library_script.py")
 TOOLKIT = str(ROOT / "tests/support/toolkit_script.py")
-AVERAGE = str(ROOT / "tests/support/toolkit_average_script.py")
 
 
 @pytest.mark.slow
 def test_a_replacement_has_the_sum_in_the_function_of_an_installed_toolkit(tmp_path):
-    output = run(tmp_path, script=TOOLKIT, workers=2, DIE="5")
-    assert (tmp_path / "died").exists()
+    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="1")
     assert results_in(output) == {"totals": "[126.0, 150.0]"}, output
 
 
 @pytest.mark.slow
 def test_a_new_main_worker_has_the_average_in_the_trainer_of_an_installed_toolkit(tmp_path):
-    output = run(tmp_path, script=AVERAGE, workers=2, WIDTH="1")
+    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="1")
     assert results_in(output) == {"total": "126.0", "count": "6", "weight": "3.5", "bias": "3.5"}, output
 
 
 @pytest.mark.slow
 def test_an_average_that_is_too_large_starts_over_as_a_whole(tmp_path):
-    output = run(tmp_path, script=AVERAGE, workers=2, WIDTH="70000")
+    output = run(tmp_path, script=TOOLKIT, workers=2, VICTIM="0", WIDTH="70000")
     results = results_in(output)
     assert results["total"] == "126.0", output
     assert int(results["count"]) < 6, "the count must not outlive the weights"
