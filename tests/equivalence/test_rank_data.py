@@ -2,14 +2,13 @@
 
 import json
 import re
-from contextlib import closing
 
 import pytest
 from support import warm
 from support.combinations import only
 from support.torchrun_job import ROOT, TrainJob
 from test_generated_scripts import is_close, results_in
-from test_rank_group import ELASTIC
+from test_rank_group import ELASTIC, run_unedited
 
 SCRIPT = str(ROOT / "tests/support/rank_data_script.py")
 CASES = {
@@ -42,17 +41,7 @@ print("weight", model.weight.item())
 
 def run(folder, framework, cases=None, kills=None, **variables):
     variables |= {"FRAMEWORK": framework, "CASES": cases or CASES[framework], "KILLS": json.dumps(kills or {})}
-    with closing(TrainJob(folder)) as job:
-        if folder.name == "stock":
-            agent = job.stock_torchrun(2, [SCRIPT], variables)
-        else:
-            agent = job.torchrun(
-                2, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC | variables
-            )
-        status = job.ended(agent, 240)
-        output = job.output(agent)
-    assert status == 0, output
-    assert output.count("died: SIGKILL") == len(kills or ()), output
+    output = run_unedited(folder, 2, SCRIPT, variables, len(kills or ()))
     assert not re.search("was ended|has changed since it was made", output), output
     results = results_in(output, output)
     assert [*results] == variables["CASES"].split(","), output

@@ -11,19 +11,23 @@ SCRIPT = str(ROOT / "tests/support/process_group_script.py")
 ELASTIC = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
 
 
-def run(folder, *kills):
-    variables = {"KILLS": ",".join(kills)}
+def run_unedited(folder, workers, script, variables, num_kills):
+    """Return the output. The folder's name `stock` asks for torchrun alone."""
     with closing(TrainJob(folder)) as job:
         if folder.name == "stock":
-            agent = job.stock_torchrun(3, [SCRIPT], variables)
+            agent = job.stock_torchrun(workers, [script], variables)
         else:
-            agent = job.torchrun(
-                3, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=ELASTIC | variables
-            )
-        status = job.ended(agent, 150)
+            launcher = warm.TORCHRUN_FRAMEWORKS
+            agent = job.torchrun(workers, command=[script], launcher=launcher, environment=ELASTIC | variables)
+        status = job.ended(agent, 240)
         output = job.output(agent)
     assert status == 0, output
-    assert output.count("died: SIGKILL") == len(kills), output
+    assert output.count("died: SIGKILL") == num_kills, output
+    return output
+
+
+def run(folder, *kills):
+    output = run_unedited(folder, 3, SCRIPT, {"KILLS": ",".join(kills)}, len(kills))
     return results_in(output, output)
 
 

@@ -1,13 +1,11 @@
 """The Trainer runs its own loop: hooks come as under torchrun, and a batch sees the same on whichever worker."""
 
 import json
-from contextlib import closing
 
 import pytest
-from support import warm
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT
 from test_generated_scripts import is_close, results_in
-from test_rank_group import ELASTIC
+from test_rank_group import run_unedited
 
 SCRIPT = str(ROOT / "tests/support/stock_loop_script.py")
 CASES = "plain,substeps,gathers"
@@ -15,16 +13,7 @@ CASES = "plain,substeps,gathers"
 
 def run(folder, workers=2, cases=CASES, kills=None, **variables):
     variables |= {"CASES": cases, "KILLS": json.dumps(kills or {})}
-    with closing(TrainJob(folder)) as job:
-        if folder.name == "stock":
-            agent = job.stock_torchrun(workers, [SCRIPT], variables)
-        else:
-            launch = {"launcher": warm.TORCHRUN_FRAMEWORKS, "environment": ELASTIC | variables}
-            agent = job.torchrun(workers, command=[SCRIPT], **launch)
-        status = job.ended(agent, 240)
-        output = job.output(agent)
-    assert status == 0, output
-    assert output.count("died: SIGKILL") == len(kills or ()), output
+    output = run_unedited(folder, workers, SCRIPT, variables, len(kills or ()))
     assert "sees their changes" not in output, output
     assert ".grad is read" not in output, output
     results = results_in(output, output)
