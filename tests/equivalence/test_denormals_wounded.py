@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.torchrun_job import TrainJob
+from support.torchrun_job import run_to_end
 from support.training import MiniJob, Starter, digests, fault
 from test_own_loop import SCRIPT, alone, bits
 
@@ -46,14 +46,12 @@ def test_layers_go_on_as_they_have_begun(starter: Starter, tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_a_loop_goes_on_as_it_has_begun(job: TrainJob, tmp_path: Path):
+def test_a_loop_goes_on_as_it_has_begun(tmp_path: Path):
     kept = alone("faint", "--training.denormals=keep", *SAVED, f"--checkpoint.folder={tmp_path / 'keep'}")
     assert bits(kept) != bits(alone("faint"))
     old = tmp_path / "keep" / "step-00000002"
     forget(old)
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 4) + fault([0], "reduce", 6))
-    environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1", "COMPLETE_AT": "5"}
-    agent = job.torchrun(2, command=[SCRIPT, "faint", f"--checkpoint.resume={old}"], environment=environment)
-    assert job.ended(agent) == 0, job.story()
-    assert len(job.history().faults) == 2, job.story()
-    assert bits(job.output(agent)) == bits(kept), job.story()
+    faults = [([1], "forward", 4), ([0], "reduce", 6)]
+    environment = {"ELASWAVE_SPARES": "1", "COMPLETE_AT": "5"}
+    shown = run_to_end(tmp_path, 2, [SCRIPT, "faint", f"--checkpoint.resume={old}"], environment, faults=faults)
+    assert bits(shown) == bits(kept), shown

@@ -5,8 +5,7 @@ import re
 
 import pytest
 from support import warm
-from support.torchrun_job import ROOT
-from support.training import fault
+from support.torchrun_job import ROOT, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/explicit_script.py")
 OF_EXPLICIT_LOOPS = {
@@ -23,17 +22,15 @@ def ends_in(output):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", ["explicit", "share"])
-def test_survivors_and_replacements_have_the_bits_of_one_process_and_only_declared_patches(setting, job, tmp_path):
+def test_survivors_and_replacements_have_the_bits_of_one_process_and_only_declared_patches(setting, tmp_path):
     settings = {"ELASWAVE_SETTINGS": f"--elasticity.script_state={setting}"}
     undisturbed = warm.run([SCRIPT], timeout_s=100, **settings)
     assert undisturbed.returncode == 0, undisturbed.stderr
     (alone,) = ends_in(undisturbed.stdout)
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 4) + fault([0], "reduce", 8))
-    environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "5 9", **settings}
-    agent = job.torchrun(3, command=[SCRIPT], environment=environment)
-    assert job.ended(agent) == 0, job.story()
-    ends = ends_in(job.output(agent))
-    assert (len(job.history().faults), [end["bits"] for end in ends]) == (2, [alone["bits"]] * 3), job.story()
+    faults = [([1], "forward", 4), ([0], "reduce", 8)]
+    shown = run_to_end(tmp_path, 3, [SCRIPT], {"COMPLETE_AT": "5 9", **settings}, faults=faults)
+    ends = ends_in(shown)
+    assert [end["bits"] for end in ends] == [alone["bits"]] * 3, shown
     for end in (alone, *ends):
         assert end["undeclared"] == []
         assert (set(end["patches"]) <= OF_EXPLICIT_LOOPS, end["frames"] == []) == (setting == "explicit",) * 2, end

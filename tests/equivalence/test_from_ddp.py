@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 from support import warm
 from support.documented import section
-from support.torchrun_job import ROOT, TrainJob
-from support.training import fault
+from support.torchrun_job import ROOT, run_to_end
 
 PAGE = section(ROOT / "docs" / "loop.md", "From DDP")
 SCRIPTS = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", PAGE, re.DOTALL))
@@ -18,7 +17,7 @@ def losses(text: str) -> list[float]:
 
 
 @pytest.mark.slow
-def test_the_elastic_script_learns_what_the_ddp_script_does(job: TrainJob, tmp_path: Path) -> None:
+def test_the_elastic_script_learns_what_the_ddp_script_does(tmp_path: Path) -> None:
     """With all samples in every step, so that their order does not matter."""
     for name, text in SCRIPTS.items():
         assert text.count("batch_size=32") == 1
@@ -28,9 +27,5 @@ def test_the_elastic_script_learns_what_the_ddp_script_does(job: TrainJob, tmp_p
     assert plain.returncode == 0, plain.stderr
     expected = losses(plain.stdout)
     assert len(expected) == 20
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 5))
-    environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml")}
-    agent = job.torchrun(2, command=[str(tmp_path / "elastic.py")], environment=environment)
-    assert job.ended(agent) == 0, job.story()
-    assert job.history().faults
-    assert losses(job.output(agent)) == pytest.approx(expected, abs=3e-5)
+    shown = run_to_end(tmp_path, 2, [str(tmp_path / "elastic.py")], {}, faults=[([1], "forward", 5)])
+    assert losses(shown) == pytest.approx(expected, abs=3e-5)

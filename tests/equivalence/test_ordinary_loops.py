@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 from support import warm
 from support.documented import section
-from support.torchrun_job import ROOT, TrainJob
-from support.training import fault
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/ordinary_script.py")
 FORMS = section(ROOT / "docs/loop.md", "Recipes")
@@ -15,15 +14,12 @@ RESULT = re.compile(r"bits \w+ of \d+ samples")
 
 
 @pytest.mark.slow
-def test_ordinary_features_have_the_bits_of_one_process_through_losses(job: TrainJob, tmp_path: Path):
+def test_ordinary_features_have_the_bits_of_one_process_through_losses(tmp_path: Path):
     alone = warm.run([SCRIPT], timeout_s=100)
     assert "of 192 samples" in alone.stdout, alone.stdout + alone.stderr
-    (tmp_path / "faults.toml").write_text(fault([0], "forward", 4) + fault([2], "reduce", 7))
-    agent = job.torchrun(3, command=[SCRIPT], environment={"ELASWAVE_FAULTS": str(tmp_path / "faults.toml")})
-    assert job.ended(agent) == 0, job.story()
-    assert len(job.history().faults) == 2, job.story()
-    assert set(RESULT.findall(job.output(agent))) == set(RESULT.findall(alone.stdout)), job.story()
-    assert "the loop over a step's batches changes running_loss, and each" in job.output(agent), job.story()
+    shown = run_to_end(tmp_path, 3, [SCRIPT], {}, faults=[([0], "forward", 4), ([2], "reduce", 7)])
+    assert set(RESULT.findall(shown)) == set(RESULT.findall(alone.stdout)), shown
+    assert "the loop over a step's batches changes running_loss, and each" in shown
 
 
 @pytest.mark.slow
