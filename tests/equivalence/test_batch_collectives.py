@@ -99,8 +99,13 @@ def test_they_give_what_torchrun_gives_and_neither_a_kill_nor_fewer_workers_chan
 
 @pytest.mark.slow
 def test_one_in_a_backward_pass_does_not_cross_the_gradients_that_nccl_is_reducing(tmp_path):
-    script = str(ROOT / "tests/support/late_gather_script.py")
-    options = {"script": script, "workers": 2, "GLOO_FOR_NCCL": "apart", **pretended.environment()}
+    options = {
+        "script": real_ranks.GATHERS,
+        "workers": 2,
+        "LATE": "1",
+        "GLOO_FOR_NCCL": "apart",
+        **pretended.environment(),
+    }
     by_nccl = real_ranks.run(tmp_path / "nccl", **options)
     by_links = real_ranks.run(tmp_path / "links", ELASWAVE_SETTINGS="--elasticity.collectives=links", **options)
     assert "falls back" not in by_nccl
