@@ -1,9 +1,7 @@
 """A refusal before the first step lets a script fall back, even if no exit handler runs."""
 
-from contextlib import closing
-
 from support import warm
-from support.torchrun_job import TrainJob
+from support.torchrun_job import run_to_end
 
 SCRIPT = """
 import os
@@ -35,9 +33,6 @@ print(f"steps: {trainer.global_step};", flush=True)
 
 def test_a_worker_that_ends_in_its_handler_has_told_of_the_refusal(tmp_path):
     (script := tmp_path / "train.py").write_text(SCRIPT)
-    with closing(TrainJob(tmp_path)) as job:
-        variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
-        agent = job.torchrun(2, command=[str(script)], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables)
-        assert job.ended(agent, 200) == 0, job.story()
-        output = job.output(agent)
+    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0"}
+    output = run_to_end(tmp_path, 2, [str(script)], variables, launcher=warm.TORCHRUN_FRAMEWORKS)
     assert ("as under torchrun" in output, output.count("steps: 4;")) == (True, 2), output

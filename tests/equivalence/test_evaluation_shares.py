@@ -6,6 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+import test_real_ranks as real_ranks
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 from torch.utils._pytree import tree_leaves
@@ -16,14 +17,9 @@ slow = pytest.mark.slow
 
 
 def run(folder: Path, script: str, restarts: int = 100, *, fails: bool = False, **variables: str) -> str:
-    variables = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", **variables}
-    with closing(TrainJob(folder)) as job:
-        options = {"launcher": warm.TORCHRUN_FRAMEWORKS, "restarts": restarts, "environment": variables}
-        agent = job.torchrun(WORKERS, command=[script], **options)
-        assert bool(job.ended(agent, 120)) is fails, job.story()
-        assert "as under torchrun" not in job.output(agent), job.output(agent)
-        assert (folder / "died").exists() == ("DIE" in variables), job.output(agent)
-        return job.output(agent)
+    output = real_ranks.run(folder, script=script, workers=WORKERS, restarts=restarts, fails=fails, **variables)
+    assert (folder / "died").exists() == ("DIE" in variables), output
+    return output
 
 
 def results_in(output: str) -> dict[str, list[float]]:

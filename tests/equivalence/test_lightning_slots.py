@@ -3,29 +3,21 @@
 import json
 import re
 from collections import Counter
-from contextlib import closing
 
 import pytest
-from support import warm
-from support.torchrun_job import ROOT, TrainJob
+import test_real_ranks as real_ranks
+from support.torchrun_job import ROOT
 
 SCRIPT = str(ROOT / "tests/support/lightning_slots_script.py")
 CASE = {"accumulation": 3, "batches": 22, "epochs": 3, "kills": [], "is_sharded": False, "gathers": False}
 CASE |= {"has_hooks": True}
-TIMEOUT_S = 300
 
-pytestmark = pytest.mark.timeout(2 * TIMEOUT_S)
+pytestmark = pytest.mark.timeout(600)
 
 
 def run(folder, workers, ranks, *, restarts=0, **case):
     variables = {"CASE": json.dumps(CASE | case | {"folder": str(folder)}), "ELASWAVE_WORKERS": str(ranks)}
-    variables |= {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
-    with closing(TrainJob(folder, variables)) as job:
-        agent = job.torchrun(workers, command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, restarts=restarts)
-        status = job.ended(agent, TIMEOUT_S)
-        output = job.output(agent)
-    assert status == 0, output
-    return output
+    return real_ranks.run(folder, script=SCRIPT, workers=workers, restarts=restarts, ELASWAVE_FALLBACK="0", **variables)
 
 
 def results_in(output):

@@ -1,12 +1,11 @@
 """Under the Trainer and Lightning, sums over the ranks have each sample once, also after a failure or a resume."""
 
 import json
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT, run_to_end
 from test_generated_scripts import results_in
 
 SCRIPT = str(ROOT / "tests/support/own_sums_script.py")
@@ -34,13 +33,9 @@ def expected_of(case: dict) -> dict:
 
 def run(case: dict, folder: Path, **variables: str) -> str:
     variables |= {"CASE": json.dumps(case), "ELASWAVE_FORK_SERVER": "1"}
-    with closing(TrainJob(folder)) as job:
-        agent = job.torchrun(
-            case["workers"], command=[SCRIPT], launcher=warm.TORCHRUN_FRAMEWORKS, environment=variables
-        )
-        status = job.ended(agent, TIMEOUT_S)
-        story = f"{folder.name}: {case}\n{job.output(agent)}"
-    assert status == 0, story
+    launcher = warm.TORCHRUN_FRAMEWORKS
+    output = run_to_end(folder, case["workers"], [SCRIPT], variables, timeout_s=TIMEOUT_S, launcher=launcher)
+    story = f"{folder.name}: {case}\n{output}"
     assert "as under torchrun" not in story, story
     assert "lacks" not in story, story
     assert len([*folder.glob("died*")]) == len(case["kills"]), story

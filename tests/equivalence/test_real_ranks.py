@@ -32,6 +32,16 @@ def run(folder: Path, *, fails: bool = False, **options) -> str:
         return job.output(agent)
 
 
+def stop_in_wait(folder: Path, wait: str, **options) -> str:
+    """No replacement comes, and the agent gets SIGTERM once it has shown `wait`."""
+    with closing(TrainJob(folder)) as job:
+        agent = start(job, STAYS_AWAY="1", ELASWAVE_SETTINGS="--checkpoint.every_steps=100", **options)
+        job.wait_output(agent, wait)
+        agent.send_signal(signal.SIGTERM)
+        job.ended(agent)
+        return job.output(agent)
+
+
 def results_in(output: str) -> dict[str, str]:
     return dict(re.findall(r"RESULT ([\w ]+) = ([^;\n]*);", output))
 
@@ -152,13 +162,7 @@ def test_without_a_replacement_a_script_that_needs_it_saves_and_resumes_with_all
 
 @pytest.mark.slow
 def test_a_wait_obeys_sigterm_and_saves_the_step_before(healthy, tmp_path):
-    with closing(TrainJob(tmp_path)) as job:
-        settings = "--checkpoint.every_steps=100"
-        agent = start(job, NEGATIVES="1", DIE="between:1:6", STAYS_AWAY="1", ELASWAVE_SETTINGS=settings)
-        job.wait_output(agent, WAITS)
-        agent.send_signal(signal.SIGTERM)
-        job.ended(agent)
-        output = job.output(agent)
+    output = stop_in_wait(tmp_path, WAITS, NEGATIVES="1", DIE="between:1:6")
     assert "stopped after step 2" in output
     resumed = run(tmp_path / "again", NEGATIVES="1", ELASWAVE_SETTINGS=resuming(tmp_path, output))
     assert results_in(output) | results_in(resumed) == healthy, resumed

@@ -3,13 +3,12 @@
 import json
 import re
 from collections import Counter
-from contextlib import closing
 from functools import cache
 
 import pytest
 from support import pretended, warm
 from support.lazy import needs
-from support.torchrun_job import ROOT, TrainJob
+from support.torchrun_job import ROOT, TrainJob, run_to_end
 
 from elaswave.config import Numerics
 from elaswave.engines.sharded.memory import ModelSize, device_bytes, host_bytes, least_device_bytes
@@ -82,11 +81,8 @@ def test_an_error_of_the_script_in_an_interrupted_batch_costs_no_step(job: Train
 def run_trainer(job: TrainJob, name: str, workers: int, **variables: str) -> str:
     arguments = {"fsdp": True, "family": "large", "max_steps": 5, "output_dir": str(job.folder / name)}
     environment = {"MARKS": str(job.folder), "ELASWAVE_SPARES": "0", "ELASWAVE_WORKERS": "2"} | variables
-    with closing(TrainJob(job.folder / f"{name}-{workers}")) as its_job:
-        options = {"environment": environment | pretended.environment(), "restarts": 100}
-        agent = its_job.torchrun(workers, command=[TRAINER, json.dumps(arguments)], **options)
-        assert its_job.ended(agent, 280) == 0, its_job.story()
-        return its_job.output(agent)
+    folder, command = job.folder / f"{name}-{workers}", [TRAINER, json.dumps(arguments)]
+    return run_to_end(folder, workers, command, environment | pretended.environment(), timeout_s=280)
 
 
 @slow

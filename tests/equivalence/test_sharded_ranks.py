@@ -1,11 +1,8 @@
 """The ranks of an unedited Accelerate script keep their own sums, also with a sharded model."""
 
-import signal
-from contextlib import closing
-
 import pytest
-from support.torchrun_job import ROOT, TrainJob
-from test_real_ranks import results_in, resuming, run, start
+from support.torchrun_job import ROOT
+from test_real_ranks import results_in, resuming, run, stop_in_wait
 
 SCRIPT = str(ROOT / "tests/support/sharded_ranks_script.py")
 WITH_LOG = str(ROOT / "tests/support/sharded_main_script.py")
@@ -73,13 +70,7 @@ def test_kills_change_no_bit_of_them(healthy, tmp_path):
 
 @pytest.mark.slow
 def test_a_stop_in_the_wait_saves_those_of_every_rank(healthy, tmp_path):
-    with closing(TrainJob(tmp_path)) as job:
-        settings = "--checkpoint.every_steps=100"
-        agent = start(job, script=SCRIPT, DIE="batch:1:4", STAYS_AWAY="1", ELASWAVE_SETTINGS=settings)
-        job.wait_output(agent, WAITS)
-        agent.send_signal(signal.SIGTERM)
-        job.ended(agent)
-        output = job.output(agent)
+    output = stop_in_wait(tmp_path, WAITS, script=SCRIPT, DIE="batch:1:4")
     assert "stopped after step 1" in output
     resumed = run(tmp_path / "again", script=SCRIPT, ELASWAVE_SETTINGS=resuming(tmp_path, output))
     assert results_in(resumed) == healthy, resumed
