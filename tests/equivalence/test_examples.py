@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.tiny_gpt2 import save_tiny_gpt2
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
 from elaswave.faults.leftovers import left_over
@@ -22,13 +23,14 @@ SMALL = {
     "tasks.py": (["--tasks=2", "--epochs=1"], ([0], "forward", 33)),
     "tasks.py ewc": (["--method=ewc", "--lr=0.01", "--tasks=2", "--epochs=1"], ([1], "reduce", 32)),
     "tasks.py adamw": (["--method=adamw+ewc", "--shard", "--tasks=2", "--epochs=1"], ([1], "backward", 35)),
+    "facts.py": (["--texts=32", "--steps=4", "--strength=100"], ([2], "forward", 2), ([0], "forward", 5)),
 }
 """Script -> arguments with which it takes seconds, and who is killed where, at which step."""
 
 
 def test_every_example_is_run_and_listed():
     scripts = {path.name for path in EXAMPLES.glob("*.py")}
-    tested_apart = {"facts.py", "rollouts.py", "rollout_server.py", "stages.py"}
+    tested_apart = {"rollouts.py", "rollout_server.py", "stages.py"}
     assert scripts == {name.split()[0] for name in SMALL} | tested_apart
     listed = (EXAMPLES / "README.md").read_text()
     assert [name for name in sorted(scripts) if f"]({name})" not in listed] == []
@@ -43,15 +45,18 @@ def lines(job: MiniJob) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starter: Starter, tmp_path: Path):
-    arguments, kill = SMALL[name]
+    arguments, *kills = SMALL[name]
     script = [str(EXAMPLES / name.split()[0]), *arguments]
     if name == "images.py":
         script.append(f"--save={tmp_path / 'best.pt'}")
+    if name == "facts.py":
+        script.append(f"--model={save_tiny_gpt2(tmp_path / 'model')}")
+    faults = "".join(fault(*kill) for kill in kills)
     with MiniJob(starter, tmp_path / "one", workers=1, script=script) as job:
         reference, last = digests(job.wait()), lines(job)[-1]
-    with MiniJob(starter, tmp_path / "three", workers=3, script=script, faults=fault(*kill)) as job:
+    with MiniJob(starter, tmp_path / "three", workers=3, script=script, faults=faults) as job:
         history = job.wait()
-        assert len(history.faults) == 1
+        assert len(history.faults) == len(kills)
         assert digests(history) == reference
         assert last in lines(job), job.log()
         assert list(left_over(read_record(job.folder))) == []
