@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from support import payloads
-from support.training import MiniJob, Starter, check_resume
+from support.training import MiniJob, Starter, check_resume, digests, fault
 
-from elaswave.config import Config
+from elaswave.config import Config, load
 from elaswave.lab.bench.campaign import Case, JobShape, run_case
 from elaswave.lab.bench.schedules import random_faults
 from elaswave.run.monitor.history import History, config_toml
@@ -76,3 +76,21 @@ def test_elastic_weights_hold_the_first_task() -> None:
     assert held[0][0] == pytest.approx(loose[0][0], abs=0.02)
     assert held[1][0] >= loose[1][0] + 0.15
     assert held[1][1] >= 0.85
+
+
+@pytest.mark.slow
+def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> None:
+    """It follows the protocol of GEM, and they are killed where tasks change."""
+    pytest.importorskip("mlxtend")
+    values = load(payloads.FOLDER / "rotated_mnist.toml").model_dump(mode="json")
+    values["training"]["steps"] = 12
+    values["data"]["switches"] = [{"step": step, "source": "rotated mnist"} for step in (5, 9)]
+    config = config_toml(values)
+    with MiniJob(starter, tmp_path / "alone", workers=1, config=config) as job:
+        alone = job.wait()
+    faults = fault([1], "commit", 4) + fault([0], "backward", 9)
+    with MiniJob(starter, tmp_path / "wounded", config=config, faults=faults, replace=False) as job:
+        wounded = job.wait()
+    assert len(wounded.faults) == 2
+    assert len(digests(alone)) == 12
+    assert digests(wounded) == digests(alone)
