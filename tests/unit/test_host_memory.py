@@ -4,6 +4,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from support.set_clock import SetClock
 
 from elaswave.base import host_memory, limits
 from elaswave.base.host_memory import MemoryGauge, OomKills
@@ -81,13 +82,6 @@ def test_each_limit_is_a_pool_in_which_cached_files_are_free(layout, kernel):
     kernel(files)
     pools = MemoryGauge().pools()
     assert [(pool.limit_bytes / GIB, pool.free_bytes / GIB) for pool in pools] == [(64, 40), *expected_gib]
-
-
-class SetClock:
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
 
 
 @pytest.mark.parametrize("counter", ["sys/memory.events", "sys/memory.oom_control", "vmstat"])

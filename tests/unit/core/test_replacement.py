@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from support.planning import view_of
+from support.set_clock import SetClock
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.core import replacements, waiting
@@ -16,17 +17,6 @@ from elaswave.core.waiting import ReplacementWait
 from elaswave.errors import DeadlineExceeded
 
 SEEN = MedianTimings(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
-
-
-class Watch:
-    def __init__(self) -> None:
-        self.at = 100.0
-
-    def monotonic(self) -> float:
-        return self.at
-
-    def wall(self) -> float:
-        return self.at
 
 
 def view(ranks: list[int], epoch: int, coming: tuple[int, ...] = ()) -> View:
@@ -43,15 +33,15 @@ BEFORE, LOST, BACK = view([0, 1, 2, 3], 2), view([0, 1, 3], 3, (2,)), with_newco
 
 
 def test_arrivals_are_timed_from_the_loss_and_medians_are_told():
-    watch = Watch()
+    watch = SetClock(100.0)
     mine = Timings(watch)
     assert mine.row(7) == [7, -1, -1, -1, -1]
     for seconds in (2.0, 4.0):
         mine.note_view(BEFORE)
         mine.note_view(LOST)
-        watch.at += seconds / 2
+        watch.now += seconds / 2
         mine.note_view(replace(LOST, epoch=4))
-        watch.at += seconds / 2
+        watch.now += seconds / 2
         mine.note_view(BACK)
     mine.note_step(0.25)
     mine.note_recovery(0.5, BEFORE, LOST)
@@ -62,7 +52,7 @@ def test_arrivals_are_timed_from_the_loss_and_medians_are_told():
 
 
 def test_a_spare_that_is_there_at_once_is_no_arrival():
-    mine = Timings(Watch())
+    mine = Timings(SetClock(100.0))
     mine.note_view(BEFORE)
     mine.note_view(with_newcomer([0, 1, 3], 2, 3))
     assert mine.row(0)[-1] == -1
@@ -75,11 +65,11 @@ def test_all_members_see_the_median_of_what_any_has_seen():
 
 def test_the_last_step_is_not_the_end_of_a_loop_that_was_left_before():
     """It may be taken back, and is then done again by all; who has left its loop does none."""
-    mine = Timings(Watch())
+    mine = Timings(SetClock(100.0))
     last = merge_timings([mine.row(10), mine.row(9)], 10)
     assert (last.steps_left, last.is_loop_left) == (0, False)
     mine.is_loop_left = True
-    assert merge_timings([mine.row(4), Timings(Watch()).row(4)], 10).is_loop_left
+    assert merge_timings([mine.row(4), Timings(SetClock(100.0)).row(4)], 10).is_loop_left
 
 
 @pytest.mark.parametrize(
@@ -110,15 +100,15 @@ def row_of_other(epoch: int, waited_s: float, *, is_coming: bool = True) -> list
 
 def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
     """One whose other member has received views up to these epochs, look by look; each look takes 0.1 s."""
-    watch, told = Watch(), iter(epochs)
+    watch, told = SetClock(100.0), iter(epochs)
     views = WorkerViews(current=LOST, entered_epoch=3)
     job = SimpleNamespace(views=views, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
     job.world = lambda: SimpleNamespace(rank=0)
     job.newest_epoch = lambda: views.newest_epoch
 
     def look(newer_than: int, deadline: object) -> None:
-        watch.at += 0.1
-        views.newer.append(BACK) if not views.newer and watch.at > 100.15 else None
+        watch.now += 0.1
+        views.newer.append(BACK) if not views.newer and watch.now > 100.15 else None
         if not views.newer:
             raise DeadlineExceeded("not yet")
 
@@ -172,7 +162,7 @@ def test_several_places_that_are_taken_at_once_are_named():
 
 
 def test_only_the_last_measurements_count():
-    timings = Timings(Watch())
+    timings = Timings(SetClock(100.0))
     for seconds in [9.0] * 3 * replacements.REMEMBERED + [1.0] * replacements.REMEMBERED:
         timings.note_step(seconds)
     assert timings.row(0)[1] == 1_000_000
@@ -198,14 +188,14 @@ def test_timings_of_another_length_are_refused():
 
 
 def test_what_was_measured_long_ago_is_forgotten():
-    watch: Any = Watch()
+    watch: Any = SetClock(100.0)
     timings = Timings(watch)
     whole, shrunk = view([0, 1], 1), view([0], 2)
     timings.note_view(whole)
     for seconds in [50.0] * 20 + [1.0] * replacements.REMEMBERED:
         timings.note_view(shrunk)
         timings.note_recovery(seconds, whole, shrunk)
-        watch.at += seconds
+        watch.now += seconds
         timings.note_view(whole)
         timings.note_recovery(seconds, shrunk, whole)
         timings.note_step(seconds)

@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.set_clock import SetClock
 
 from elaswave.launch.worker.notices import ONE_NOTICE_S, Notice
 
@@ -102,15 +103,8 @@ def test_a_script_that_ends_within_an_epoch_gets_no_error_from_its_loaders_proce
     assert (done.returncode, done.stderr) == (0, "")
 
 
-class Clock:
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-
 def test_a_later_signal_insists():
-    clock = Clock()
+    clock = SetClock()
     notice = Notice(clock)
     assert [notice.record(number) for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT)] == [False, False, True]
     clock.now += ONE_NOTICE_S

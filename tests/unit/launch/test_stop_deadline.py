@@ -3,19 +3,13 @@
 from contextlib import closing
 
 import pytest
+from support.set_clock import SetClock
 
 from elaswave.config import Elasticity
 from elaswave.launch import mailbox
 from elaswave.launch.stop_deadline import StopDeadline, StopEstimate, stop_timeout_s
 
 WARNING = "a stop may not be saved in time"
-
-
-class SetClock:
-    now = 0.0
-
-    def monotonic(self) -> float:
-        return self.now
 
 
 def measured(settings: Elasticity, folder, steps_s: list[float], checkpoint_s: float) -> StopEstimate:

@@ -2,45 +2,35 @@
 
 import pytest
 import torch
+from support.set_clock import SetClock
 
 from elaswave.engines.layers.pipeline.meter import LAYER_WORDS, Meter
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, WEIGHTS
 
 
-class Hands:
-    """A clock that goes on by what it is told before each reading."""
-
-    def __init__(self) -> None:
-        self.at = 0.0
-
-    def monotonic(self) -> float:
-        return self.at
-
-    def wall(self) -> float:
-        return self.at
+@pytest.fixture
+def clock() -> SetClock:
+    return SetClock()
 
 
 @pytest.fixture
-def clock() -> Hands:
-    return Hands()
-
-
-@pytest.fixture
-def meter(clock: Hands) -> Meter:
+def meter(clock: SetClock) -> Meter:
     found = Meter(4, clock)
     found.begin(is_whole_step=True)
     return found
 
 
-def forward(meter: Meter, clock: Hands, seconds: dict[int, float], loss: float = 0.0, work: float = 2) -> torch.Tensor:
+def forward(
+    meter: Meter, clock: SetClock, seconds: dict[int, float], loss: float = 0.0, work: float = 2
+) -> torch.Tensor:
     """A pass through layers that take so long; returns what came out of the first of them."""
     began, looks = meter.now(), meter.should_time_layers(min(seconds))
     first = torch.ones(3, requires_grad=True) * 2
     for layer, each in seconds.items():
-        clock.at += each
+        clock.now += each
         if looks:
             meter.note_layer(layer, first if layer == min(seconds) else None)
-    clock.at += loss
+    clock.now += loss
     meter.note_pass(FORWARD, min(seconds), max(seconds) + 1, began, work)
     return first
 
@@ -51,7 +41,7 @@ def told(meter: Meter, held: tuple[int, ...], width: int = 4) -> list[list[int]]
     return [row[i : i + LAYER_WORDS] for i in range(0, len(row), LAYER_WORDS)]
 
 
-def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter: Meter, clock: Hands):
+def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter: Meter, clock: SetClock):
     forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
     forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
     meter.commit()
@@ -61,39 +51,39 @@ def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter:
     assert told(meter, (2, 3)) == [[0] * LAYER_WORDS] * 4, "each is told once"
 
 
-def test_all_layers_of_a_leg_share_the_sleep_of_a_simulated_clock(meter: Meter, clock: Hands):
+def test_all_layers_of_a_leg_share_the_sleep_of_a_simulated_clock(meter: Meter, clock: SetClock):
     for layer, seconds in {2: 1.0, 3: 2.0}.items():
-        clock.at += seconds
+        clock.now += seconds
         meter.note_layer(layer, None)
     meter.note_idle()
-    clock.at += 3.0
+    clock.now += 3.0
     meter.note_pass(FORWARD, 2, 4, 0.0, 2)
     meter.commit()
     assert [row[FORWARD] for row in told(meter, (2, 3))] == [2_000_000_000, 4_000_000_000, 0, 0]
 
 
-def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Meter, clock: Hands):
+def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Meter, clock: SetClock):
     output = forward(meter, clock, {0: 1.0, 1: 1.0})
     began = meter.now()
     tail = output.clone()
-    tail.register_hook(lambda gradient: setattr(clock, "at", clock.at + 3.0))  # layer 1 goes back
+    tail.register_hook(lambda gradient: setattr(clock, "now", clock.now + 3.0))  # layer 1 goes back
     tail.sum().backward()
-    clock.at += 1.0  # and layer 0
+    clock.now += 1.0  # and layer 0
     meter.note_pass(INPUT, 0, 2, began, 2)
     meter.commit()
     assert [row[INPUT] for row in told(meter, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
-def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_to_cost(meter: Meter, clock: Hands):
+def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_to_cost(meter: Meter, clock: SetClock):
     forward(meter, clock, {2: 1.0, 3: 1.0})
     began = meter.now()
-    clock.at += 4.0
+    clock.now += 4.0
     meter.note_pass(WEIGHTS, 2, 4, began, 2)
     meter.commit()
     assert [row[WEIGHTS] for row in told(meter, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
-def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: Hands):
+def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: SetClock):
     forward(meter, clock, {0: 1.0})
     meter.begin(is_whole_step=False)
     forward(meter, clock, {0: 1.0})
@@ -105,7 +95,7 @@ def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: Ha
     assert told(meter, (0,))[0] == [2_000_000_000, 0, 0, 7]
 
 
-def test_only_the_first_pass_of_a_leg_is_looked_at(meter: Meter, clock: Hands):
+def test_only_the_first_pass_of_a_leg_is_looked_at(meter: Meter, clock: SetClock):
     assert meter.should_time_layers(0)
     forward(meter, clock, {0: 1.0})
     assert not meter.should_time_layers(0)
