@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from support.torchrun_job import CONFIG, TrainJob
-from support.training import MiniJob, Starter, digests
+from support.training import Starter, digests, history_of
 
 from elaswave.faults.hosts import Hosts, problem
 
@@ -20,8 +20,7 @@ def starter() -> Iterator[Starter]:
 @pytest.fixture(scope="session")
 def reference(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
     """Digest of every step of the unharmed run of one worker."""
-    with MiniJob(starter, tmp_path_factory.mktemp("reference") / "one", workers=1) as job:
-        return digests(job.wait())
+    return digests(history_of(starter, tmp_path_factory.mktemp("reference") / "one", workers=1))
 
 
 @pytest.fixture
@@ -32,8 +31,7 @@ def folder(tmp_path: Path) -> Path:
 @pytest.fixture(scope="session")
 def unharmed(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
     """Digest of every step of one worker that nobody harmed."""
-    with MiniJob(starter, tmp_path_factory.mktemp("unharmed") / "one", workers=1, config=CONFIG) as job:
-        return digests(job.wait())
+    return digests(history_of(starter, tmp_path_factory.mktemp("unharmed") / "one", workers=1, config=CONFIG))
 
 
 @pytest.fixture

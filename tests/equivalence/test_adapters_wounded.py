@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors import safe_open
-from support.training import MiniJob, Starter, check_resume
+from support.training import Starter, check_resume, history_of
 
 from elaswave.cli.export import run as export
 from elaswave.config import from_mapping, load
@@ -37,12 +37,10 @@ def small(name: str, **model: str) -> str:
 def base(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A model with how much its weights matter."""
     folder = tmp_path_factory.mktemp("base")
-    with MiniJob(starter, folder / "trained", config=small("gpt_tiny"), workers=2) as job:
-        job.wait()
+    history_of(starter, folder / "trained", config=small("gpt_tiny"), workers=2)
     export([str(folder / "trained"), str(folder / "trained.safetensors")])
     measuring = small("importance", base=str(folder / "trained.safetensors"))
-    with MiniJob(starter, folder / "measured", config=measuring, workers=2) as job:
-        job.wait()
+    history_of(starter, folder / "measured", config=measuring, workers=2)
     export([str(folder / "measured"), str(folder / "base.safetensors"), "--state", "importance"])
     return folder / "base.safetensors"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.training import MiniJob, Starter, fault
+from support.training import Starter, fault, history_of
 
 from elaswave.cli import check as command
 from elaswave.errors import ConfigError
@@ -26,8 +26,7 @@ Events = dict[str, list[Event]]
 def wounded(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A real run: a worker is killed, another one in the recovery, and both are replaced."""
     folder = tmp_path_factory.mktemp("checker") / "run"
-    with MiniJob(starter, folder, faults=fault([1], "backward") + fault([2], "restore")) as job:
-        job.wait()
+    history_of(starter, folder, faults=fault([1], "backward") + fault([2], "restore"))
     return folder
 
 

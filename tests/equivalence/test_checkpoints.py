@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.lazy import Lazy
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, digests, fault, history_of
 
 from elaswave.base.clock import Deadline
 from elaswave.cli.export import run as export
@@ -35,8 +35,7 @@ def steps_in(folder: Path) -> list[int]:
 def test_any_number_of_workers_goes_on_with_the_same_bits(
     starter: Starter, tmp_path: Path, reference: dict[int, str], workers: int
 ):
-    with MiniJob(starter, tmp_path / "first", overrides=EVERY, workers=5 - workers) as job:
-        assert digests(job.wait()) == reference
+    assert digests(history_of(starter, tmp_path / "first", overrides=EVERY, workers=5 - workers)) == reference
     steps = steps_in(tmp_path / "first")
     assert (steps[0], steps[-1]) == (2, 6)  # the disk may be too slow for those between
     start = tmp_path / "first" / folders.SUBFOLDER / "step-00000002"
@@ -87,8 +86,7 @@ def test_parameters_of_a_pipeline_are_exported_under_their_names(
 def written(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The checkpoint that three workers leave after four steps."""
     folder = tmp_path_factory.mktemp("written") / "run"
-    with MiniJob(starter, folder, overrides=EVERY, workers=3, steps=4) as job:
-        job.wait()
+    history_of(starter, folder, overrides=EVERY, workers=3, steps=4)
     return folders.resolve(str(folder))
 
 
@@ -117,8 +115,7 @@ def test_state_that_is_gone_names_the_checkpoint_to_go_on_from(starter: Starter,
         advice = job.log().partition("--checkpoint.resume=")[2].split()[0]
     start = read_manifest(Path(advice)).step
     overrides = [f"--checkpoint.resume={advice}", f"--training.steps={start + 2}"]
-    with MiniJob(starter, tmp_path / "again", steps=1000, overrides=overrides, workers=2) as job:
-        history = job.wait()
+    history = history_of(starter, tmp_path / "again", steps=1000, overrides=overrides, workers=2)
     assert sorted(digests(history)) == [start + 1, start + 2]
     assert any("training.steps" in note.text for note in history.notes)
 
@@ -163,12 +160,9 @@ def test_a_damaged_checkpoint_is_refused_by_name(starter: Starter, written: Path
 
 @pytest.mark.slow
 def test_a_job_keeps_its_checkpoints_at_a_url_and_goes_on_from_there(starter: Starter, tmp_path: Path):
-    with MiniJob(starter, tmp_path / "whole", overrides=CONSTANT, workers=1) as job:
-        whole = digests(job.wait())
+    whole = digests(history_of(starter, tmp_path / "whole", overrides=CONSTANT, workers=1))
     kept = [*EVERY, *CONSTANT, f"--checkpoint.folder=local://{tmp_path}/kept"]
-    with MiniJob(starter, tmp_path / "first", overrides=kept, faults=fault([1], "forward", 3), steps=4) as job:
-        first = digests(job.wait())
-    with MiniJob(starter, tmp_path / "again", overrides=[*kept, "--checkpoint.resume=auto"], workers=2) as job:
-        second = digests(job.wait())
+    first = digests(history_of(starter, tmp_path / "first", overrides=kept, faults=fault([1], "forward", 3), steps=4))
+    second = digests(history_of(starter, tmp_path / "again", overrides=[*kept, "--checkpoint.resume=auto"], workers=2))
     assert (min(second), first | second) == (5, whole)
     assert not (tmp_path / "first" / folders.SUBFOLDER).exists()

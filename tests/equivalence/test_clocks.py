@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.training import TINY, MiniJob, Starter, digests, fault, wait_until
+from support.training import TINY, Starter, digests, fault, history_of, wait_until
 
 from elaswave.run.event_fields import ClocksApplied
 from elaswave.run.monitor.history import History
@@ -32,8 +32,7 @@ def wounded(starter: Starter, folder: Path, *overrides: str) -> History:
     """A pipeline of two stages that goes on without rank 2, so that rank 0 has a stage alone."""
     words = [*PIPELINE, *overrides]
     faults = fault([2], "backward", 3)
-    with MiniJob(starter, folder, workers=4, faults=faults, replace=False, steps=STEPS, overrides=words) as job:
-        return job.wait()
+    return history_of(starter, folder, workers=4, faults=faults, replace=False, steps=STEPS, overrides=words)
 
 
 def rounds(history: History) -> list[dict[int, ClocksApplied]]:

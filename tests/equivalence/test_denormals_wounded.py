@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.torchrun_job import run_to_end
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, digests, fault, history_of
 from test_own_loop import SCRIPT, alone, bits
 
 from elaswave.state.checkpoint import folders
@@ -33,8 +33,7 @@ def test_layers_go_on_as_they_have_begun(starter: Starter, tmp_path: Path):
     found = {}
     for how in ("keep", "flush"):
         overrides = [*FAINT, *SAVED, f"--training.denormals={how}"]
-        with MiniJob(starter, tmp_path / how, workers=1, overrides=overrides) as job:
-            found[how] = digests(job.wait())
+        found[how] = digests(history_of(starter, tmp_path / how, workers=1, overrides=overrides))
     assert found["keep"][1] != found["flush"][1]
     with MiniJob(starter, tmp_path / "new", overrides=FAINT, faults=fault([1], "forward", 3)) as job:
         assert digests(job.wait()) == found["flush"]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from support import pretended
-from support.training import MiniJob, Starter, digests, fault, with_standbys
+from support.training import MiniJob, Starter, digests, fault, history_of, with_standbys
 
 from elaswave.lab.bench.accelerator import PARTS
 from elaswave.run.event_files import Follower
@@ -44,8 +44,7 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     there: Starter, failure: Path, tmp_path: Path
 ):
     """Two are lost behind a commit, before their state is sent: while NCCL forms, and while it is used."""
-    with MiniJob(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]) as job:
-        expected = digests(job.wait())
+    expected = digests(history_of(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]))
     faults = [
         fault([0], "forward", 2, "flip"),
         fault([2], "backward", 3, "flip", target="weights"),
@@ -55,8 +54,7 @@ def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
     ]
     failure.touch()
     overrides = ["--parallelism.stages=2", "--elasticity.collectives=nccl"]
-    with MiniJob(there, tmp_path / "far", steps=STEPS, faults="".join(faults), overrides=overrides) as job:
-        history = job.wait()
+    history = history_of(there, tmp_path / "far", steps=STEPS, faults="".join(faults), overrides=overrides)
     assert digests(history) == expected
     assert len(history.faults) == len(faults)
     events = Follower(tmp_path / "far").drain()
@@ -112,8 +110,7 @@ def test_activations_stay_on_the_devices_and_no_broken_transfer_counts(
 @pytest.mark.parametrize("collectives", ["nccl", "links"])
 def test_standbys_take_over_there(there: Starter, tmp_path: Path, collectives: str):
     """Over the links, a failure right after a commit rolls the survivors' shards back by a step."""
-    with MiniJob(there, tmp_path / "cpu", workers=1, overrides=["--training.device=cpu"]) as job:
-        expected = digests(job.wait())
+    expected = digests(history_of(there, tmp_path / "cpu", workers=1, overrides=["--training.device=cpu"]))
     faults = fault([1], "backward", 2) + fault([2], "snapshot", 4) + fault([3], "commit", 5)
     overrides = ["--parallelism.stages=2", f"--elasticity.collectives={collectives}"]
     assert with_standbys(there, tmp_path / "run", faults, *overrides)[0] == expected

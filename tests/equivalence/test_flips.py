@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import only
-from support.training import MiniJob, Starter, check_rounds, digests, fault
+from support.training import MiniJob, Starter, check_rounds, digests, fault, history_of
 
 from elaswave.errors import BenchError
 from elaswave.launch.bootstrap import EXIT_REFUSED
@@ -94,8 +94,7 @@ def test_in_a_copy_that_is_needed(
     """The owner of what is damaged dies: another copy is taken."""
     holder = 3 if not grid else 1
     faults = fault([holder], "vote", 3, "flip", target="copy", seed=1)
-    with MiniJob(starter, folder / "look", faults=faults, overrides=[*grid, *QUIET]) as job:
-        job.wait()
+    history_of(starter, folder / "look", faults=faults, overrides=[*grid, *QUIET])
     (flip,) = struck(folder / "look")
     owner = flip["shard"]
     faults += fault([owner], "step", 3)
@@ -108,8 +107,7 @@ def holders(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> list[
     """Ranks that keep a copy of shard 1, in order: a fault's place in the list decides which bit it flips."""
     folder = tmp_path_factory.mktemp("holders") / "run"
     faults = "".join(fault([rank], "vote", 3, "flip", target="copy", shard=1) for rank in range(4))
-    with MiniJob(starter, folder, faults=faults, overrides=QUIET) as job:
-        job.wait()
+    history_of(starter, folder, faults=faults, overrides=QUIET)
     found = sorted(event["rank"] for event in struck(folder))
     assert len(found) == 2
     return found

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.training import MiniJob, Starter, check_resume, digests, fault
+from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import from_mapping, load
 from elaswave.lab.bench import styles
@@ -23,11 +23,9 @@ def test_kills_leave_the_bits_of_one_worker(starter: Starter, folder: Path, tmp_
     values["model"] |= {"base": str(tmp_path / "world")}
     values["training"] |= {"steps": 8}
     config = config_toml(from_mapping(values).model_dump(mode="json"))
-    with MiniJob(starter, folder / "alone", config=config, workers=1) as job:
-        alone = digests(job.wait())
+    alone = digests(history_of(starter, folder / "alone", config=config, workers=1))
     faults = fault([1], "backward", 3) + fault([0, 2], "step", 5)
-    with MiniJob(starter, folder / "wounded", config=config, workers=4, faults=faults) as job:
-        history = job.wait()
+    history = history_of(starter, folder / "wounded", config=config, workers=4, faults=faults)
     assert digests(history) == alone
     assert len(history.faults) == 3
     check_resume(starter, folder, config, 5)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import only
-from support.training import HELD_S, MiniJob, Starter, check_rounds, digests, fault, wait_until
+from support.training import HELD_S, MiniJob, Starter, check_rounds, digests, fault, history_of, wait_until
 
 from elaswave.faults.orders import release
 from elaswave.run.event_files import Follower
@@ -61,7 +61,6 @@ def test_a_failure_in_the_first_step_of_a_join_which_has_freed_older_state(
 @pytest.mark.smoke
 def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     faults = fault([1], "forward", 2) + fault([2], "vote", 3) + fault([3], "commit", 4) + fault([1], "reduce", 5)
-    with MiniJob(starter, folder, faults=faults, overrides=[TWO_STAGES]) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=faults, overrides=[TWO_STAGES])
     assert digests(history) == reference
     assert (history.clocks, energy_of(history)) == ((), None), "clocks are left alone unless a setting asks"

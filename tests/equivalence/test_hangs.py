@@ -3,17 +3,15 @@
 import re
 from pathlib import Path
 
-from support.training import TINY, MiniJob, Starter, digests, fault
+from support.training import TINY, Starter, digests, fault, history_of
 
 
 def test_a_worker_that_hangs_with_live_heartbeats_is_replaced(starter: Starter, folder: Path, monkeypatch) -> None:
     patience = ["--elasticity.hang_s", "4"]
     steps = {"config": TINY.format(steps=10), "overrides": patience}
-    with MiniJob(starter, folder.with_name("one"), workers=1, **steps) as job:
-        unharmed = digests(job.wait())
+    unharmed = digests(history_of(starter, folder.with_name("one"), workers=1, **steps))
     monkeypatch.setenv("ELASWAVE_RUN_FOLDER", str(folder))  # this process is the agent
-    with MiniJob(starter, folder, faults=fault([2], "forward", step=8, what="hold"), **steps) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=fault([2], "forward", step=8, what="hold"), **steps)
     assert digests(history) == unharmed
     death = history.deaths[0]  # its replacement may come after the last step, and go at once
     assert death.rank == 2

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import only
-from support.training import MiniJob, Starter, check_rounds, digests, fault
+from support.training import Starter, check_rounds, digests, fault, history_of
 
 from elaswave.config import SnapshotMode
 from elaswave.run.events import Phase, StepPart
@@ -43,8 +43,7 @@ def test_a_step_that_a_recovery_commits_has_all_its_copies(
 ) -> None:
     """The second victim has the only copy of the first one's shard, and is lost before the next vote."""
     faults = fault([1], "commit", 3) + fault([2], "forward", 4)
-    with MiniJob(starter, folder, faults=faults, replace=False, overrides=["--snapshot.copies=1"]) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=faults, replace=False, overrides=["--snapshot.copies=1"])
     assert digests(history) == reference
     assert len(history.faults) == 2
 
@@ -57,8 +56,7 @@ def test_another_one_in_every_phase_of_the_recovery(starter: Starter, folder: Pa
 
 @pytest.mark.parametrize("stage", ["backward", "gather"])
 def test_without_replacement(starter: Starter, folder: Path, reference: dict[int, str], stage: str) -> None:
-    with MiniJob(starter, folder, faults=fault([1], stage, 2) + fault([3], "reduce", 4), replace=False) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=fault([1], stage, 2) + fault([3], "reduce", 4), replace=False)
     assert digests(history) == reference
     assert len(history.faults) == 2
     assert len(history.views[-2].members if not history.views[-1].members else history.views[-1].members) <= 2

@@ -1,7 +1,7 @@
 """The run of a config keeps its last step, and that costs no job its success."""
 
 import pytest
-from support.training import MiniJob, digests
+from support.training import MiniJob, digests, history_of
 
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import read_manifest
@@ -14,8 +14,7 @@ def test_only_a_run_that_names_it_resumes_from_it(starter, folder):
     runs = [folder / f"2026010{day}-000000-run" for day in (1, 2, 3)]
     for run, resume, steps in zip(runs, ("auto", "auto", runs[0]), ([1, 2], [1, 2], [3]), strict=True):
         words = (*KEEPING, f"--checkpoint.resume={resume}")
-        with MiniJob(starter, run, workers=2, steps=steps[-1], overrides=words) as job:
-            trained = digests(job.wait())
+        trained = digests(history_of(starter, run, workers=2, steps=steps[-1], overrides=words))
         assert [*trained] == steps
         assert read_manifest(folders.resolve(str(run))).digest == trained[steps[-1]]
 

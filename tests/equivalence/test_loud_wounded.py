@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from support.loud import TOML
-from support.training import MiniJob, Starter, digests, fault
+from support.training import Starter, digests, fault, history_of
 
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
@@ -14,8 +14,7 @@ AGAIN = [1, 3, 5, 6]
 
 
 def run(starter: Starter, folder: Path, *settings: str, workers: int = 3, faults: str = "") -> dict[int, str]:
-    with MiniJob(starter, folder, workers=workers, config=TOML, overrides=settings, faults=faults) as job:
-        history = job.wait()
+    history = history_of(starter, folder, workers=workers, config=TOML, overrides=settings, faults=faults)
     assert len(history.faults) == faults.count("[[fault]]")
     return digests(history)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from support.huggingface import save_config
-from support.training import ROOT, MiniJob, Starter, digests, fault
+from support.training import ROOT, MiniJob, Starter, digests, fault, history_of
 
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
@@ -37,8 +37,7 @@ def with_transformers() -> Iterator[Starter]:
 def check(starter: Starter, folder: Path, words: tuple[str, ...], reference: dict[int, str] | None = None) -> None:
     """Compare with the steps of one worker, which are computed here unless they are known."""
     if reference is None:
-        with MiniJob(starter, folder / "one", workers=1, overrides=words) as job:
-            reference = digests(job.wait())
+        reference = digests(history_of(starter, folder / "one", workers=1, overrides=words))
     with MiniJob(
         starter,
         folder / "grid",
@@ -71,8 +70,7 @@ def test_a_dropout_that_is_called_twice(with_transformers: Starter, folder: Path
     manifest = json.loads((start / MANIFEST_FILE).read_text())
     del manifest["counts_draws"]
     (start / MANIFEST_FILE).write_text(json.dumps(manifest))
-    with MiniJob(with_transformers, folder / "one", workers=1, overrides=resumed) as job:
-        of_one_mask = digests(job.wait())
+    of_one_mask = digests(history_of(with_transformers, folder / "one", workers=1, overrides=resumed))
     assert of_one_mask[2] != of_two_masks[2]
     check(with_transformers, folder / "old", resumed, of_one_mask)
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, digests, fault
+from support.training import Starter, digests, fault, history_of
 
 KILLS = fault([1], "backward", 3) + fault([2], "commit", 5)
 SETTINGS = (
@@ -17,15 +17,13 @@ SETTINGS = (
 
 @pytest.mark.slow
 def test_no_setting_changes_a_bit(starter: Starter, folder: Path, reference: dict[int, str]):
-    with MiniJob(starter, folder, faults=KILLS, overrides=SETTINGS) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=KILLS, overrides=SETTINGS)
     assert len(history.faults) == 2
     assert digests(history) == reference
 
 
 @pytest.mark.slow
 def test_fast_sums_recover_too(starter: Starter, folder: Path):
-    with MiniJob(starter, folder, faults=KILLS, overrides=["--training.numerics=fast"]) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=KILLS, overrides=["--training.numerics=fast"])
     assert len(history.faults) == 2
     assert sorted(digests(history)) == list(range(1, 7))

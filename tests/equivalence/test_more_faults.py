@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, digests
+from support.training import MiniJob, Starter, digests, history_of
 
 from elaswave.base.clock import Deadline
 from elaswave.faults.nemesis import Nemesis
@@ -33,8 +33,7 @@ def test_reset_connections_and_set_clocks_cost_nobody(
         Fault(what=What.HOLD, holder=0, random=1, step=5, phase="vote", for_s=0.1),
     ]
     overrides = [f"--elasticity.transport={transport}"]
-    with MiniJob(starter, folder, faults=scenario_toml(faults), overrides=overrides) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=scenario_toml(faults), overrides=overrides)
     assert digests(history) == reference
     assert [fault.what for fault in history.faults] == ["reset", "clock", "reset", "hold"]
     assert [commit.t for commit in history.commits if commit.step == 4] > [history.faults[1].t], "times stay true"

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import torch
-from support.training import MiniJob, Starter, digests, fault
+from support.training import MiniJob, Starter, digests, fault, history_of
 
 from elaswave.state.checkpoint import folders
 
@@ -26,11 +26,9 @@ def saved(folder: Path, what: str) -> dict[str, torch.Tensor]:
 def test_all_begin_with_the_weights_and_buffers_of_the_lowest_rank_and_end_with_the_same(
     starter: Starter, folder: Path
 ) -> None:
-    with MiniJob(starter, folder / "one", workers=1, overrides=WORDS, module=SCRIPT) as job:
-        reference = digests(job.wait())
+    reference = digests(history_of(starter, folder / "one", workers=1, overrides=WORDS, module=SCRIPT))
     kills = fault([0], "backward", 2) + fault([1], "forward", 4)  # replacements draw others, too
-    with MiniJob(starter, folder / "three", workers=3, overrides=WORDS, faults=kills, module=SCRIPT) as job:
-        history = job.wait()
+    history = history_of(starter, folder / "three", workers=3, overrides=WORDS, faults=kills, module=SCRIPT)
     assert digests(history) == reference
     assert len(history.faults) == 2
     start = folders.path_of_step(folder / "three" / folders.SUBFOLDER, SAVED)

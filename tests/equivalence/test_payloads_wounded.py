@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from support import payloads
-from support.training import MiniJob, Starter, check_resume, digests, fault
+from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import Config, load
 from elaswave.lab.bench.campaign import Case, JobShape, run_case
@@ -38,12 +38,11 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
     """Gives the unharmed run of one worker of a payload."""
 
     @cache
-    def history_of(name: str) -> History:
+    def run_alone(name: str) -> History:
         folder = tmp_path_factory.mktemp("alone") / name
-        with MiniJob(starter, folder, workers=1, config=toml(payloads.short(name))) as job:
-            return job.wait()
+        return history_of(starter, folder, workers=1, config=toml(payloads.short(name)))
 
-    return history_of
+    return run_alone
 
 
 @pytest.mark.slow
@@ -86,11 +85,9 @@ def test_a_ready_config_loses_two_workers(starter: Starter, tmp_path: Path) -> N
     values["training"]["steps"] = 12
     values["data"]["switches"] = [{"step": step, "source": "rotated mnist"} for step in (5, 9)]
     config = config_toml(values)
-    with MiniJob(starter, tmp_path / "alone", workers=1, config=config) as job:
-        alone = job.wait()
+    alone = history_of(starter, tmp_path / "alone", workers=1, config=config)
     faults = fault([1], "commit", 4) + fault([0], "backward", 9)
-    with MiniJob(starter, tmp_path / "wounded", config=config, faults=faults, replace=False) as job:
-        wounded = job.wait()
+    wounded = history_of(starter, tmp_path / "wounded", config=config, faults=faults, replace=False)
     assert len(wounded.faults) == 2
     assert len(digests(alone)) == 12
     assert digests(wounded) == digests(alone)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from support.steady import LAYER_S
-from support.training import MiniJob, Starter, as_soon_as, digests
+from support.training import MiniJob, Starter, as_soon_as, digests, history_of
 
 from elaswave.faults.orders import send_order
 from elaswave.faults.scenario import Fault, Scenario
@@ -59,13 +59,11 @@ def slow(rank: int, factor: float) -> str:
 def steady(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[int, str]:
     """Digest of every step of one worker that nobody slows down."""
     folder, quick = tmp_path_factory.mktemp("steady") / "one", ["--model.name", "support.steady:Quick"]
-    with MiniJob(starter, folder, workers=1, config=CONFIG, overrides=quick) as job:
-        return digests(job.wait())
+    return digests(history_of(starter, folder, workers=1, config=CONFIG, overrides=quick))
 
 
 def run(starter: Starter, folder: Path, faults: str, *overrides: str) -> tuple[History, list[dict[str, Any]]]:
-    with MiniJob(starter, folder, config=CONFIG, faults=faults, overrides=overrides) as job:
-        history = job.wait()
+    history = history_of(starter, folder, config=CONFIG, faults=faults, overrides=overrides)
     return history, [event for event in Follower(folder).drain() if event["kind"] in (Kind.SLOW, Kind.COSTS)]
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from support import given_times
-from support.training import MiniJob, Starter, digests, fault, wait_until
+from support.training import MiniJob, Starter, digests, fault, history_of, wait_until
 
 from elaswave.core.choice import Choice
 from elaswave.faults.orders import release
@@ -19,8 +19,7 @@ HOLD = 0
 
 @pytest.mark.slow
 def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, folder: Path, tmp_path: Path) -> None:
-    with MiniJob(starter, tmp_path / "one", workers=1, steps=STEPS) as job:
-        reference = digests(job.wait())
+    reference = digests(history_of(starter, tmp_path / "one", workers=1, steps=STEPS))
     faults = fault([0], "forward", 3, "hold") + fault([1], "backward", 2) + fault([1], "backward", 8)
     options = {"module": given_times.__name__, "variables": {given_times.MODULE: TRAINER_MODULE}, "replace": False}
     with MiniJob(starter, folder, workers=2, steps=STEPS, faults=faults, **options) as job:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, digests
+from support.training import MiniJob, Starter, digests, history_of
 
 SCRIPT = """
 import os, pathlib, torch, elaswave as ew
@@ -36,8 +36,7 @@ def test_a_job_recovers_and_trains_while_its_run_folder_stalls(starter: Starter,
     """The stall ends only after the last step."""
     (tmp_path / "script.py").write_text(SCRIPT)
     script = [str(tmp_path / "script.py")]
-    with MiniJob(starter, tmp_path / "alone", workers=1, script=script) as job:
-        expected = digests(job.wait())
+    expected = digests(history_of(starter, tmp_path / "alone", workers=1, script=script))
     with MiniJob(starter, tmp_path / "run", workers=3, script=script, replace=False) as job:
         assert digests(job.wait()) == expected
         assert sorted(job.statuses) == [-9, 0, 0]

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.agents import COLD
 from support.torchrun_job import ROOT, STEPS, TrainJob
-from support.training import MiniJob, Starter, digests, wait_until
+from support.training import Starter, digests, history_of, wait_until
 from support.warm import TORCHRUN
 
 from elaswave.cli import check, inject
@@ -38,8 +38,7 @@ def test_the_pipeline_of_the_readme_survives_a_kill_with_gloo(job: TrainJob, sta
     job.hurry()
     text = (ROOT / config).read_text()
     overrides = [*small, "--elasticity.min_workers=1"]
-    with MiniJob(starter, job.folder / "one", workers=1, config=text, overrides=overrides) as alone:
-        job.finish(digests(alone.wait()), [0])
+    job.finish(digests(history_of(starter, job.folder / "one", workers=1, config=text, overrides=overrides)), [0])
     assert "is not restarted: --max-restarts is 0" in job.output(agent)
     assert name_of(job.run_folder) == job.wait("run")["name"] == "gpt_pipeline"
     assert job_name_of(job.run_folder) == "none", "it resumes the runs that were named so"

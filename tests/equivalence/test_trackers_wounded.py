@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.combinations import only
-from support.training import ROOT, MiniJob, Starter, fault
+from support.training import ROOT, Starter, fault, history_of
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 SCRIPT = ROOT / "tests/support/trackers_script.py"
@@ -48,8 +48,7 @@ def logs_of(warm: Starter, tmp_path_factory: pytest.TempPathFactory) -> Callable
         }
         there = ",".join(name for name in SEEN if importlib.util.find_spec(name))
         options = {"workers": 2, "script": [str(SCRIPT), kind, there, str(logs)], "variables": settings}
-        with MiniJob(warm, folder / "run", faults=fault([0], "forward", 3), **options) as job:
-            assert len(job.wait().faults) == 1
+        assert len(history_of(warm, folder / "run", faults=fault([0], "forward", 3), **options).faults) == 1
         shown = (folder / "run" / "workers.log").read_text()
         assert "Traceback" not in shown, shown
         return logs

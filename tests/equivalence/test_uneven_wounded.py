@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from support import uneven
-from support.training import MiniJob, Starter, digests, fault
+from support.training import Starter, digests, fault, history_of
 
 from elaswave.run.monitor.history import History
 
@@ -16,8 +16,7 @@ def steps_of(history: History) -> dict[int, tuple[float, int]]:
 @pytest.fixture(scope="module")
 def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> History:
     config = uneven.TOML.replace("stages = 2", "stages = 1")
-    with MiniJob(starter, tmp_path_factory.mktemp("alone") / "one", workers=1, config=config) as job:
-        return job.wait()
+    return history_of(starter, tmp_path_factory.mktemp("alone") / "one", workers=1, config=config)
 
 
 @pytest.mark.slow
@@ -30,8 +29,7 @@ def test_stages_that_lose_workers_count_the_same_targets(
 ) -> None:
     faults = fault([1], phases[0], 2) + fault([1, 2], phases[1], 4)
     options = {"config": uneven.TOML, "faults": faults, "overrides": ["--snapshot.mode", mode]}
-    with MiniJob(starter, folder, workers=4, **options) as job:
-        history = job.wait()
+    history = history_of(starter, folder, workers=4, **options)
     assert digests(history) == digests(alone)
     assert steps_of(history) == steps_of(alone)
     assert len({tokens for _, tokens in steps_of(alone).values()}) > 1, "steps must differ in what counts"

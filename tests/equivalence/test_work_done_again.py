@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from support.training import MiniJob, Starter, digests, fault
+from support.training import Starter, digests, fault, history_of
 
 from elaswave.engines.layers.planner.plan import PASSES
 from elaswave.run.monitor.recoveries import recoveries
@@ -18,8 +18,7 @@ UNDER_WAY = 2
 
 def share(starter: Starter, folder: Path, reference: dict[int, str], faults: str, *overrides: str) -> float:
     """Work that was done a second time, as a share of a step."""
-    with MiniJob(starter, folder, faults=faults, overrides=overrides, replace=False) as job:
-        history = job.wait()
+    history = history_of(starter, folder, faults=faults, overrides=overrides, replace=False)
     assert digests(history) == reference
     account = ledger(history)
     assert (account.samples_lost, account.duplicate_samples, account.unconfirmed_samples) == (0, 0, 0)

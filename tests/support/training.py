@@ -22,30 +22,12 @@ from elaswave.faults.checker import check, violations
 from elaswave.faults.orders import ranks_hit, release
 from elaswave.faults.scenario import from_values, scenario_toml
 from elaswave.lab.bench import miniature
-from elaswave.lab.bench.miniature import SECRET, WAIT_TIMEOUT_S
+from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.agent.fork_server import ForkServer
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind, Phase
 from elaswave.run.monitor.history import History
-
-__all__ = [
-    "ROOT",
-    "SECRET",
-    "TINY",
-    "MiniJob",
-    "Starter",
-    "as_soon_as",
-    "check_resume",
-    "check_rounds",
-    "digests",
-    "digests_alone",
-    "fault",
-    "in_rounds",
-    "wait_until",
-    "warm_starter",
-    "with_standbys",
-]
 
 LOOK_S = 0.01
 """Between two looks at a job."""
@@ -154,6 +136,12 @@ class MiniJob(miniature.MiniJob):
         super().stop()
         if ended and self.service.finished:
             assert not (broken := violations(check(self.folder))), "\n".join(broken)
+
+
+def history_of(starter: Starter, folder: Path, **options: object) -> History:
+    """Run a `MiniJob` to its end."""
+    with MiniJob(starter, folder, **options) as job:
+        return job.wait()
 
 
 def wait_until(ready: Callable[[], bool]) -> None:
