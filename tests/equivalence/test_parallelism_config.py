@@ -82,7 +82,8 @@ class Case:
         with socket.create_server(("127.0.0.1", 0)) as free:
             port = str(free.getsockname()[1])
         command = [str(ROOT / "tests/support/real_groups.py"), str(folder), port, str(self.size)]
-        process = starter.start([*command, SCRIPT, json.dumps(self.options)], self.variables, folder / "log")
+        options = self.options | {"saves": False}  # Accelerate's own `save_state` fails with tensor parallelism
+        process = starter.start([*command, SCRIPT, json.dumps(options)], self.variables, folder / "log")
         assert process.wait(240) == 0, (folder / "log").read_text()
         return results_in(folder)
 
