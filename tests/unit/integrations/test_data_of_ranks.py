@@ -2,14 +2,20 @@
 
 import json
 import warnings
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 import torch
 from support.lazy import Lazy
 
+from elaswave.errors import NotElastic
+from elaswave.integrations.interface import divided_work, exchange, launched
+from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.script.legacy import corrections
 
+accelerate = Lazy("accelerate")
 datasets, elastic = Lazy("datasets"), Lazy("elaswave.integrations.transformers")
 
 
@@ -100,3 +106,47 @@ def test_an_overridden_sampling_counts_no_item_of_a_filler(tmp_path):
     arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, gradient_accumulation_steps=2, **options)
     Trainer(Counter(), arguments, train_dataset=[{"labels": 1}] * 10, compute_loss_func=print).train()
     assert counts == {(0, 6), (1, 4)}
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, is_by_rank):
+        self.is_by_rank = is_by_rank
+
+    def __iter__(self):
+        return iter([{"shard": launched.world.rank if self.is_by_rank else row % 6} for row in range(12)])
+
+
+def test_the_dispatched_loader_of_a_trainer_gives_a_loop_of_the_script_all_batches(tmp_path, monkeypatch):
+    monkeypatch.setattr(launched, "unedited_script", "train.py")
+    arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, max_steps=1, per_device_train_batch_size=2)
+    trainer = elastic.Trainer(Counter(), arguments, train_dataset=Stream(is_by_rank=False))
+    loaders, make = [], trainer.get_train_dataloader
+    trainer.get_train_dataloader = lambda: loaders.append(make()) or loaders[-1]
+    trainer.train()
+    assert isinstance(loaders[0], accelerate.data_loader.DataLoaderDispatcher)
+    assert [batch["shard"].tolist() for batch in loaders[0]] == [[0, 1], [2, 3], [4, 5]] * 2
+
+
+@pytest.mark.parametrize("is_by_rank", [False, True])
+def test_accelerate_divides_no_stream_that_divides_itself(is_by_rank, monkeypatch):
+    monkeypatch.setattr(launched, "unedited_script", "train.py")
+    config = accelerate.DataLoaderConfiguration(dispatch_batches=False)
+    accelerator = Lazy("elaswave.integrations.accelerate").Accelerator(cpu=True, dataloader_config=config)
+    model = Counter()
+    loader = torch.utils.data.DataLoader(Stream(is_by_rank), 2)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=3), loader)
+    with pytest.raises(NotElastic, match="leave the division") if is_by_rank else nullcontext():
+        for batch in loader:
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+    assert model.rows.round().tolist() == [0 if is_by_rank else 2] * 6
+
+
+def test_a_new_worker_divides_a_loop_after_a_training_only_if_the_others_have(tmp_path, monkeypatch):
+    monkeypatch.setattr(exchange.arrival, "first_folder", lambda: tmp_path)
+    after = [SimpleNamespace(training_index=index, has_state=False) for index in range(2)]
+    exchange.note_divided_loop_after(after[1])
+    worlds = [SimpleNamespace(place=Place.OUTSIDE, loop=None, interim_membership=membership) for membership in after]
+    assert [*map(divided_work.divides_loop, worlds)] == [False, True]

@@ -2,6 +2,7 @@
 
 import copy
 import io
+import os
 
 import pytest
 import torch
@@ -102,7 +103,7 @@ def test_the_trainer_passes_a_model_with_a_module(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_and_fabric_have_a_module():
+def test_lightning_and_fabric_have_a_module(monkeypatch):
     class Model(Lazy("lightning.pytorch.demos.boring_classes").BoringModel):
         def on_train_batch_end(self, *_):
             self.unwrapped = [self.trainer.model.module, self.trainer.strategy.model.module]
@@ -116,3 +117,6 @@ def test_lightning_and_fabric_have_a_module():
     holder = Holder()
     assert fabric.setup(holder).module is holder
     launched.release_job(fabric.strategy.job)
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    fabric.strategy.teardown()
+    assert "WORLD_SIZE" in os.environ, "a later job needs the launcher's variables"

@@ -1,8 +1,10 @@
 """Checkpoints of loops of one's own: which training they belong to, and what can be done with them."""
 
+import json
 import os
 import signal
 import sys
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -18,6 +20,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
+from elaswave.script.legacy import older_checkpoints
+from elaswave.state import states
 
 
 @pytest.fixture(autouse=True)
@@ -195,3 +199,23 @@ def test_without_a_replay_a_resumed_run_has_the_group_that_its_optimizer_got_lat
 
     expected = weights_after(f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=4")
     assert weights_after(f"--checkpoint.resume={tmp_path}/step-00000004") == expected
+
+
+def test_a_checkpoint_without_a_journal_makes_the_objects_that_the_script_lacks():
+    def parts(*changes):
+        return [(json.dumps(states.pack(change, tensors := [])), tensors) for change in changes]
+
+    made = {
+        "sums": (["Tensor", "float64", [2], "cpu"], ["values", None, torch.ones(2)]),
+        "counts": (["array", "int64", [2]], ["values", None, 3]),
+        "last": (["deque", 2], ["items", None, [4, 5]]),
+        "seen": (["defaultdict", "builtins", "list"], ["key", "a", 6]),
+        "head": (["object", "torch.nn", "Identity"], ["attribute", "training", False]),
+    }
+    variables = parts(*(["attribute", name, {"object": [f"script.{name}"]}] for name in made))
+    listing = [(f"script.{name}", kind, False, parts(change)) for name, (kind, change) in made.items()]
+    script = SimpleNamespace()
+    older_checkpoints.restore([[("script", ["there"], False, variables), *listing], []], {"script": script}, tells=True)
+    assert (script.sums.tolist(), script.sums.dtype, script.counts.tolist()) == ([1, 1], torch.float64, [3, 3])
+    assert (script.last, script.last.maxlen, script.seen["a"], script.seen["b"]) == (deque([4, 5]), 2, 6, [])
+    assert (script.head(7), script.head.training) == (7, False)

@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.lab.bench.result import complete
-from elaswave.lab.bench.turns import merged
+from elaswave.lab.bench.turns import _so_far, merged
 
 
 def test_the_slowest_worker_counts_and_other_figures_are_means():
@@ -14,3 +14,8 @@ def test_the_slowest_worker_counts_and_other_figures_are_means():
 def test_nothing_measured_is_an_error():
     with pytest.raises(ValueError, match="no repetition"):
         complete({"first": {"step_ms": [1.0]}, "second": {}})
+
+
+def test_a_stopped_bench_leaves_out_contenders_that_have_had_no_turn():
+    assert _so_far(dict, {"first": {"step_ms": [1.0]}, "second": {}}) == {"first": {"step_ms": [1.0]}}
+    assert _so_far(dict, {"first": {}}) == {}
