@@ -148,10 +148,12 @@ def test_a_missing_script_is_reported_as_by_python(server: ForkServer, folder: P
 def test_a_worker_forked_from_the_agent_itself_sees_the_same(folder: Path):
     status, seen, errors = started(folder, "show.py", "fail")
     text = (
+        "of_agent = __import__('tempfile').TemporaryDirectory()\n"
         "server = fork_server.ForkServer(StartedScript(['show.py']))\n"
         "worker = server.fork(['show.py', 'fail'], environment, 1, 2)\n"
         "status = worker.wait(60)\n"
         "server.stop()\n"
+        "os.rmdir(of_agent.name)  # no exit of a fork has deleted it\n"
         "sys.exit(status)\n"
     )
     process = agent(folder, text)

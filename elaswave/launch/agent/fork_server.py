@@ -476,6 +476,8 @@ class ForkServer:
                 pid = os.fork()
                 if pid == 0:
                     self._socket.close()
+                    for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
+                        finalizer.atexit = False  # or a worker's exit would delete the agent's temporary folders
                     serve(server_end, agent)
                 return AdoptedProcess(pid, [])
             padding = "." * len(" ".join(self._setup["words"]))  # workers overwrite the server's command line
