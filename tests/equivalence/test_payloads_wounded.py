@@ -5,11 +5,11 @@ Sums, importances, anchors and fields are optimizer state: they are cut, copied,
 
 from collections.abc import Callable
 from functools import cache
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from support import payloads
+from support.lazy import needs
 from support.training import Starter, check_resume, digests, fault, history_of
 
 from elaswave.config import Config, load
@@ -18,12 +18,7 @@ from elaswave.lab.bench.schedules import random_faults
 from elaswave.run.monitor.history import History, config_toml
 
 GRID = JobShape(stages=2, replicas=2)
-
-
-@pytest.fixture(autouse=True)
-def _scikit_learn() -> None:
-    if find_spec("sklearn") is None:  # to import it takes seconds, and only its files are needed
-        pytest.skip("needs scikit-learn")
+pytestmark = needs("bench", "sklearn")
 
 
 def toml(config: Config) -> str:

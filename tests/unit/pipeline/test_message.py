@@ -20,8 +20,6 @@ from elaswave.engines.layers.pipeline.messages import (
 )
 from elaswave.errors import ConfigError, ProtocolError
 
-BYTES_MAX = 1 << 20
-"""No test makes room for more."""
 WORDS = 3 + DIMS_MAX
 
 

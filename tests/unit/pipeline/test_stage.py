@@ -34,7 +34,6 @@ from elaswave.lab.bench.workload import WholeModel
 
 ALL = ((0, LAYERS),)
 DTYPES = [torch.float32, torch.bfloat16]
-WAY = [(0, 0, 2), (1, 2, 4), (0, 4, LAYERS)]
 
 
 reference = cache(alone)

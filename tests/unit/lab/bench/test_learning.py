@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.lazy import needs
 from torch.nn import functional
 
 from elaswave.errors import ConfigError
@@ -33,11 +34,7 @@ SETTINGS = {
     "ewc": Setting(optimizer="sgd", lr=0.1, strength=10.0),
     "online": Setting(optimizer="adam", lr=0.003, strength=10.0, online=True),
 }
-
-
-@pytest.fixture(autouse=True)
-def _scikit_learn():
-    pytest.importorskip("sklearn")
+pytestmark = needs("bench", "sklearn")
 
 
 @pytest.mark.parametrize("name", SETTINGS)

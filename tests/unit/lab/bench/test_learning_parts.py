@@ -5,16 +5,13 @@ from functools import partial
 
 import pytest
 import torch
+from support.lazy import needs
 
 from elaswave.lab.bench import binary_nets, styles
 from elaswave.lab.continual.tasks import Stream, permuted_digits
 
 SMALL = Stream(make=lambda seed: permuted_digits(seed, tasks=2), epochs=1)
-
-
-@pytest.fixture(autouse=True)
-def _scikit_learn():
-    pytest.importorskip("sklearn")
+pytestmark = needs("bench", "sklearn")
 
 
 @pytest.mark.slow

@@ -5,14 +5,12 @@ import sys
 import numpy as np
 import pytest
 import torch
+from support.lazy import needs
 
 from elaswave.errors import ConfigError
 from elaswave.lab.continual import tasks
 
-
-@pytest.fixture(autouse=True)
-def _scikit_learn():
-    pytest.importorskip("sklearn")
+pytestmark = needs("bench", "sklearn")
 
 
 @pytest.mark.parametrize("name", tasks.STREAMS)
