@@ -35,16 +35,16 @@ demo: .venv/.stamp-run  ## train, kill a worker, and see the run go on bit for b
 	@$(BIN)/elaswave demo
 
 check: .venv/.stamp-dev docs  ## check style, types, layers and the manual, and run the tests that start no processes
-	@$(PYTEST) -n 2 --max-jobs 100 -m 'not processes and not slow' tests/test_architecture.py tests/simulation tests/unit
+	@$(PYTEST) -n 2 --max-jobs 62 -m 'not processes and not slow' tests/test_architecture.py tests/simulation tests/unit
 
 test: .venv/.stamp-dev  ## kill a worker of each engine, and compare with a healthy run
-	@$(PYTEST) -n 2 --max-jobs 40 -m 'smoke and not slow' tests/equivalence
+	@$(PYTEST) -n 2 --max-jobs 30 -m 'smoke and not slow' tests/equivalence
 
 test-jobs: .venv/.stamp-dev .venv/.stamp-triton  ## run the other tests of CI: kills and resumes of every framework and feature
-	@$(PYTEST) -n 3 --max-jobs 750 --durations 20 -m 'processes and not smoke and not slow'
+	@$(PYTEST) -n 3 --max-jobs 535 --durations 20 -m 'processes and not smoke and not slow'
 
 test-slow: .venv/.stamp-dev .venv/.stamp-triton  ## run what CI leaves out; in four parts; PART=3 picks one, MARK=trl one adapter or engine
-	@for part in $(PART); do $(PYTEST) -n 3 --max-jobs 400 -m 'slow and ($(MARK))' --ignore tests/cuda --part $$part/4 $(DRAW:%=--draw=%) || [ $$? = 5 ] || failed=1; done; exit $${failed:-0}
+	@for part in $(PART); do $(PYTEST) -n 3 --max-jobs 460 -m 'slow and ($(MARK))' --ignore tests/cuda --part $$part/4 $(DRAW:%=--draw=%) || [ $$? = 5 ] || failed=1; done; exit $${failed:-0}
 
 lint: .venv/.stamp-dev  ## check style, types and layers
 	@$(BIN)/ruff check .
