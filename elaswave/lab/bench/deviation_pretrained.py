@@ -85,8 +85,8 @@ def measure(steps: int) -> Result:
     )
     PROGRESS.so_far = lambda: result
     with (
-        closing(Starter("peft", "transformers.models.gpt2.modeling_gpt2")) as starter,
         tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder,
+        closing(Starter("peft", "transformers.models.gpt2.modeling_gpt2")) as starter,
     ):
         PROGRESS.tell("one worker without a failure")
         unharmed = _job_losses(starter, Path(folder) / "unharmed", steps, 1, "")
