@@ -188,8 +188,8 @@ def digests(history: History) -> dict[int, str]:
 @cache
 def digests_alone(starter: Starter, steps: int) -> dict[int, str]:
     """Digest of every step of one worker that nobody harmed."""
-    with tempfile.TemporaryDirectory() as folder, MiniJob(starter, Path(folder, "one"), workers=1, steps=steps) as job:
-        return digests(job.wait())
+    with tempfile.TemporaryDirectory() as folder:
+        return digests(history_of(starter, Path(folder, "one"), workers=1, steps=steps))
 
 
 def in_rounds(rounds: Sequence[str], apart: int) -> str:
