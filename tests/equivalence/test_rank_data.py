@@ -61,7 +61,7 @@ def test_each_case_gives_what_torchrun_gives(healthy, tmp_path):
     assert {case: (ours, stock[case]) for case, ours in results.items() if not is_close(ours, stock[case])} == {}
 
 
-@pytest.mark.draw(1)
+@pytest.mark.draw(1, always=["lightning-False"])
 @pytest.mark.parametrize("is_later", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_kills_change_no_bit(healthy, is_later, tmp_path):
     framework, _, results = healthy
