@@ -49,7 +49,8 @@ def prepare(front_end: str, steps: Sequence[int], folder: Path) -> None:
     for name, text in (("elastic", scripts.elastic), ("plain", scripts.plain)):
         (folder / f"{name}.py").write_text(f"{COMMON}os.chdir({str(folder)!r})\n{text}")
     last = max(steps)
-    saving = [f"--checkpoint.every_steps={math.gcd(*steps)}", f"--checkpoint.keep={last}"]
+    # The job saves on until it is stopped, and must prune nothing meanwhile.
+    saving = [f"--checkpoint.every_steps={math.gcd(*steps)}", "--checkpoint.keep=1000000"]
     runs = (
         (_elaswave_command(folder, *saving, f"--checkpoint.folder={folder / 'checkpoints'}"), {}),
         (_plain(folder), {"SAVE_AT": " ".join(map(str, steps))}),
