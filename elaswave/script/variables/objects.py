@@ -7,7 +7,7 @@ import threading
 import types
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from ctypes import c_int, py_object, pythonapi
 from enum import Enum
 from functools import cache, lru_cache, partial
@@ -359,7 +359,8 @@ def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
 def _can_be_reached(kind: type) -> bool:
     """Return whether `walk` visits the objects of a type, if they are no roots."""
     is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
-    is_closed |= kind is logging.Manager  # leads from any logger to all of the process
+    # The manager leads from any logger to all of the process. Setting a stack's entries would end its open contexts.
+    is_closed |= issubclass(kind, logging.Manager | ExitStack)
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
     foreign = next(base for base in kind.__mro__ if not is_of_product(module_of(base)))  # which an engine may extend
     is_of_rank = module_of(foreign).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)

@@ -12,6 +12,7 @@ import pathlib
 import random
 import sys
 import threading
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import numpy as np
@@ -262,6 +263,10 @@ def test_a_logger_does_not_lead_to_all_others():
     values = Values({"": SimpleNamespace(logger=logger)}).by_path
     assert "logger.level" in values
     assert not any(value.thing is unrelated for value in values.values())
+
+
+def test_open_contexts_are_no_values_as_a_checkpoint_from_after_their_end_would_close_them():
+    assert not any("callbacks" in path for path in Values({"": SimpleNamespace(stack=ExitStack())}).by_path)
 
 
 def test_a_hook_keeps_its_options_where_the_others_have_counted_more_hooks():
