@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import secrets
 import socket
 from collections.abc import Mapping, Sequence
@@ -195,6 +196,12 @@ def checkpoint_folder_without_launcher(config: Config, environ: Mapping[str, str
         return config
     folder = run_folder.parent_of_runs(environ) / f"{Path(script).stem}-checkpoints"
     return config.model_copy(update={"checkpoint": checkpoint.model_copy(update={"folder": str(folder)})})
+
+
+def checkpoint_setting(key: str) -> str:
+    """Return the text that the launcher was given for a key of `[checkpoint]`, unchecked; empty if it got none."""
+    settings = {given.key: given.value for given in given_to_launcher(os.environ)}
+    return settings.get(f"checkpoint.{key}") or _checkpoint_in(os.environ).get(key, "")
 
 
 def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:

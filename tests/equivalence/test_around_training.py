@@ -133,8 +133,8 @@ LATE_ENDS = {
         12: {"BEFORE": STORES_RANK, "SAVING": "1 / 0"},
     },
     "trainer": {
-        4: {"DURING": f"step == 4 and get_rank() and {REFUSED}"},
-        8: {"DURING": "step == 8 and 1 / 0"},
+        4: {"DURING": "step == 4 and 1 / 0"},
+        6: {"DURING": f"step == 6 and get_rank() and {REFUSED}"},  # soon after a resume that another worker has read
         12: {"SAVING": "1 / 0"},
     },
     "zero3": {4: {"DURING": f"if step == 5 and get_rank(): {REFUSED_ANYWHERE}"}, 8: {"DURING": "step == 9 and 1 / 0"}},

@@ -13,6 +13,8 @@ import torch
 from support.launch_job import ToyJob
 from support.warm import Process
 
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE
+
 SCRIPT = Path(__file__).parents[1] / "support" / "ddp_script.py"
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}
 SEVERAL = "start-0-1,backward-1-1,save-2-0,forward-3-2,end-4-0"
@@ -167,11 +169,14 @@ def test_a_script_ends_as_under_torchrun(text, status, told, job: ToyJob):
 
 def test_a_refused_script_that_should_resume_does_not_begin_at_its_first_step(job: ToyJob):
     (job.folder / "script.py").write_text(REFUSED)
-    settings = {"ELASWAVE_SETTINGS": "--checkpoint.resume=checkpoints/step-00000100"}
+    (checkpoint := job.folder / "saved/step-00000100").mkdir(parents=True)
+    (checkpoint / MANIFEST_FILE).write_text("{}")  # the refusal comes before anything reads it
+    settings = {"ELASWAVE_SETTINGS": "--checkpoint.resume=auto --checkpoint.folder=saved"}
     agent = job.torchrun(2, command=["script.py"], environment=FORKED | settings)
     assert job.ended(agent) == 1, job.story()
     assert AGAIN not in job.output(agent)
     assert "processes: 2" not in job.output(agent)
+    assert "dispatch_batches" in job.output(agent)
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ worker that commits the probation's last step tells its agent. For the agents of
 that marks the probation: that works on a full disk, too.
 """
 
-import os
 import signal
 from functools import partial
 from pathlib import Path
@@ -13,23 +12,16 @@ from pathlib import Path
 from elaswave.base import outages, patient_reads
 from elaswave.base.background_writes import background
 from elaswave.base.processes import describe_exit
-from elaswave.config.given import given_to_launcher
 from elaswave.launch.agent.local_ranks import LocalRanks
 from elaswave.launch.agent.worker_process import WorkerProcess
 from elaswave.launch.bootstrap import EXIT_FENCED, EXIT_ORPHAN
-from elaswave.launch.launch_settings import CHECKPOINT_VARIABLE_PREFIX
+from elaswave.launch.launch_settings import checkpoint_setting
 from elaswave.launch.restarts.agent.rounds import EXTERNAL_SIGNALS
 from elaswave.launch.worker.arrival import first_folder
 from elaswave.launch.worker.exit_report import FALLBACK_STEPS_MAX, ExitReport
-from elaswave.run.run_folder import PROBATION_FILE, has_begun
+from elaswave.run.run_folder import PROBATION_FILE, end_probation, has_begun
 
 ERROR_FILE = "first-error.txt"  # in the run folder
-
-
-def resume_setting() -> str:
-    """Return the value of `checkpoint.resume` that the launcher was given; empty if it was given none."""
-    settings = {given.key: given.value for given in given_to_launcher(os.environ)}
-    return settings.get("checkpoint.resume") or os.environ.get(f"{CHECKPOINT_VARIABLE_PREFIX}RESUME", "")
 
 
 def suspicious_failure(exit_code: int, report: ExitReport | None, resume: str) -> ExitReport | None:
@@ -91,13 +83,13 @@ class Probation:
                 is_killed = report is None and exit_code == -signal.SIGKILL
                 if is_killed and (why := self._ranks.service.why_killed(process.worker_id)):  # for a hang
                     report = ExitReport(error=f"a worker was ended: {why}")
-                self._first_failure = suspicious_failure(exit_code, report, resume_setting())
+                self._first_failure = suspicious_failure(exit_code, report, checkpoint_setting("resume"))
 
     def note_end_of_job(self, error: str) -> None:
         """Take the job's error as the first failure if this node has seen none: only other nodes may have failed."""
         if not self._has_seen_failure:
             # The job's error is treated like that of a worker with exit code 1.
-            self._first_failure = suspicious_failure(1, ExitReport(error=error), resume_setting())
+            self._first_failure = suspicious_failure(1, ExitReport(error=error), checkpoint_setting("resume"))
 
     def concerns_workers(self) -> bool:
         """Return whether the job is on probation, and this node's script has become elastic without asking."""
@@ -119,5 +111,4 @@ class Probation:
         return failure, path
 
     def close(self) -> None:
-        if self._folder is not None:
-            outages.attempt((self._folder / PROBATION_FILE).unlink, None)
+        outages.attempt(partial(end_probation, self._folder), None)

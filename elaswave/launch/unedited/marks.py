@@ -7,10 +7,12 @@ in the run folder, for the last words of `elaswave run` and for Slurm's requeues
 
 import os
 from enum import StrEnum
+from importlib import import_module
 from pathlib import Path
 
 from elaswave.base.background_writes import background
 from elaswave.launch import mailbox
+from elaswave.launch.launch_settings import checkpoint_setting
 from elaswave.launch.mailbox import Mailbox, Topic
 from elaswave.launch.worker import caught_refusals
 from elaswave.launch.worker.exit_report import this_worker
@@ -50,9 +52,16 @@ def note_group() -> bool:
 
 
 def note_elastic() -> None:
-    """Tell the agent, once, that the script has used an elastic class, so that its workers are replaced singly."""
+    """Tell the agent, once, that the script has used an elastic class, so that its workers are replaced singly.
+
+    From here on the script may fall back, which would ignore a checkpoint. So each worker looks for one now, long
+    before one of them reads it.
+    """
     if os.environ.pop(OWN_MARK, ""):
         mailbox.post(Topic.MARK, Mark.ELASTIC)
+        this_worker.has_resumed = import_module("elaswave.state.checkpoint.folders").may_resume(
+            checkpoint_setting("resume"), checkpoint_setting("folder"), run_folder.current_run_folder()
+        )
 
 
 # -- in its agent ----------------------------------------------------------------------------------------------

@@ -61,7 +61,7 @@ class WorkerStatus:
     steps_trained: int = 0  # by this process, in all its trainings
     awaits_nccl: bool = False  # the probation goes on after the first steps, until NCCL has carried some
     is_accumulating: bool = False  # its last step has only added to the gradients, and doesn't count as trained
-    has_resumed: bool | None = None  # from a checkpoint of elaswave; None unless it has looked for one
+    has_resumed: bool | None = None  # its job has a checkpoint of elaswave to go on from; None until it has looked
     has_joined_late: bool = False  # others had trained before, for any number of steps
     is_unedited: bool = False  # its script doesn't import elaswave
     knows_rank: bool = False  # its script is unedited, and may divide its data by rank

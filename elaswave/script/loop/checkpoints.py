@@ -371,12 +371,10 @@ class StateSaver:
             find = partial(folders.find_resumable, member.config, member.run_folder, why_other, member.training_index)
         else:
             find = partial(folders.resolve, wanted, member.run_folder)
-        had_resumed = this_worker.has_resumed
-        this_worker.has_resumed = True  # if a checkpoint is refused, falling back would train from step 1 in its place
         origin = find(self.damage_of) if readers is None else find_undamaged(readers, find, self.damage_of)
         if wanted == folders.AUTO and self.informs_user:
             print_origin(origin)
-        this_worker.has_resumed = had_resumed or origin is not None
+        this_worker.has_resumed = origin is not None or (member.training_index > 0 and this_worker.has_resumed)
         if origin is None:
             return None
         state = self._read(origin, readers)

@@ -86,7 +86,9 @@ class Regrouping:
         self.regroup(self.in_order(active, self.main_among(active, *mains)))
         if workers.all_begin:
             try_folders(loop, member.world())
-            workers.loop_index = max(gather_json(member.world(), start_training(loop) if workers.has_state else 0))
+            # Only the initial workers look for the checkpoint, but a refusal or an error may come in any worker.
+            start = [start_training(loop), bool(this_worker.has_resumed)] if workers.has_state else [0, False]
+            workers.loop_index, this_worker.has_resumed = max(gather_json(member.world(), start))
         loop.admission.share_lines()
 
     def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:

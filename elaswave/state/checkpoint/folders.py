@@ -291,14 +291,27 @@ def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     """
     if not RUN_NAME.fullmatch(run_folder.name) or not run_folder.parent.is_dir():
         return []
-    name = job_name_of(run_folder)
-    earlier = []
-    for path in run_folder.resolve().parent.iterdir():
-        if not RUN_NAME.fullmatch(path.name) or path.is_symlink() or not path.is_dir():
-            continue
-        if _run_order(path.name) < _run_order(run_folder.name) and (not same_name or job_name_of(path) == name):
-            earlier.append((_run_order(path.name), path))
-    return [path for _, path in sorted(earlier, reverse=True)]
+    paths = run_folder.resolve().parent.iterdir()
+    runs = [path for path in paths if RUN_NAME.fullmatch(path.name) and path.is_dir() and not path.is_symlink()]
+    earlier = [(order, run) for run in runs if (order := _run_order(run.name)) < _run_order(run_folder.name)]
+    return [
+        run for _, run in sorted(earlier, reverse=True) if not same_name or job_name_of(run) == job_name_of(run_folder)
+    ]
+
+
+def may_resume(resume: str, folder: str, run_folder: Path | None) -> bool:
+    """Return whether the setting `resume` names a checkpoint, or `auto` has any to choose from.
+
+    `folder` is `checkpoint.folder`. This needs neither the model nor the data, so a checkpoint of another training
+    counts, too.
+    """
+    if resume != AUTO:
+        return bool(resume)
+    try:
+        runs = [] if folder or run_folder is None else runs_before(run_folder, same_name=True)
+        return any(map(list_checkpoints, [parse_path(folder)] if folder else [run / SUBFOLDER for run in runs]))
+    except Exception:  # each store has errors of its own, which the job tells when it opens the folder
+        return True
 
 
 def find_resumable(

@@ -4,7 +4,6 @@ import json
 import random
 import warnings
 from contextlib import contextmanager
-from dataclasses import asdict
 from functools import partial
 from unittest import mock
 
@@ -17,11 +16,11 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 import elaswave
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.launch.worker.exit_report import WorkerStatus, this_worker
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.batches import Batches
 from elaswave.script.legacy import corrections
 from elaswave.script.loop.kind import LoopKind
+from elaswave.state.checkpoint import folders
 
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
@@ -265,7 +264,7 @@ def test_no_other_batch_size_than_the_runs_is_taken_in_silence():
     assert certain > 200
 
 
-def test_a_checkpoint_of_the_job_itself_names_its_batch_size_and_never_falls_back(next_run, capsys, monkeypatch):
+def test_a_checkpoint_of_the_job_itself_names_its_batch_size_and_never_falls_back(next_run, capsys):
     def train(batch, accumulate=2, **checkpoint):
         folder = next_run()
         torch.manual_seed(0)
@@ -289,11 +288,10 @@ def test_a_checkpoint_of_the_job_itself_names_its_batch_size_and_never_falls_bac
         "mistyped": {"resume": str(folder / "mistyped")},
     }
     for why, checkpoint in refused.items():
-        for name, value in asdict(WorkerStatus()).items():
-            monkeypatch.setattr(this_worker, name, value)
         with pytest.raises(ConfigError, match=why):
             train(2, **checkpoint)
-        assert not this_worker.may_fall_back
+        assert folders.may_resume(checkpoint["resume"], checkpoint.get("folder", ""), None)
+    assert not folders.may_resume("auto", str(folder / "mistyped"), None)
     capsys.readouterr()
     assert train(4, resume=path)[1] == weight
     assert "undivided" not in capsys.readouterr().err

@@ -16,7 +16,7 @@ from elaswave.base.log import agent_log
 from elaswave.base.topology import View
 from elaswave.errors import ElasWaveError, Fenced, LaunchError
 from elaswave.launch.agent.local_ranks import LocalRanks, Rank
-from elaswave.launch.agent.probation import Probation, resume_setting
+from elaswave.launch.agent.probation import Probation
 from elaswave.launch.agent.spares import Spares
 from elaswave.launch.agent.started_script import StartedScript
 from elaswave.launch.command import short_path
@@ -486,8 +486,6 @@ class RoundRunner:
         switched to run as under torchrun.
         """
         if refusal := next(filter(None, map(self._refusal_of, self._ranks)), ""):
-            if resume_setting() not in ("", "auto"):  # it would begin at its first step, and overwrite its files
-                _exit(refusal, 1)
             if not self._may_fall_back:
                 _exit(f"{refusal}. {NOT_AGAIN}", 1)
             agent_log.warning("%s. %s", refusal, AGAIN)
