@@ -48,6 +48,13 @@ class Scaled(DataLoader):
         return (batch | {"x": batch["x"] * (1 + number % 2)} for number, batch in enumerate(super().__iter__()))
 
 
+class Dividing(DataLoader):
+    def __init__(self, rows, sampler=None, **_):
+        if sampler is not None:
+            raise ValueError("it makes its own sampler")
+        super().__init__(rows, 2, sampler=DistributedSampler(rows))
+
+
 class Halves(IterableDataset):
     def __iter__(self):
         size = len(ROWS) // dist.get_world_size()
@@ -231,7 +238,7 @@ def with_lightning(case):
             self.log("loss", self.net(**batch)["loss"], sync_dist=True)
 
         def val_dataloader(self):
-            return DataLoader(ROWS[:4], 2)
+            return Dividing(ROWS[:8]) if case in ("own class", "sampler") else DataLoader(ROWS[:4], 2)
 
         def configure_optimizers(self):
             optimizer = torch.optim.SGD(self.parameters(), 0.2)

@@ -158,8 +158,9 @@ def accelerate_sets_epoch(loader: Any, workers: int, *, is_seedable: bool = Fals
 def sampler_of_rank(own: DistributedSampler, rank: int, workers: int) -> DistributedSampler:
     """Return the `DistributedSampler` that the script creates on another rank, given this rank's `own`."""
     sampler = copy.copy(own)
-    DistributedSampler.__init__(sampler, own.dataset, workers, rank, own.shuffle, own.seed, own.drop_last)
-    sampler.epoch = own.epoch
+    if own.num_replicas != workers:  # otherwise it keeps its length, which a subclass may have set
+        DistributedSampler.__init__(sampler, own.dataset, workers, rank, own.shuffle, own.seed, own.drop_last)
+    vars(sampler).update(rank=rank, epoch=own.epoch)
     return sampler
 
 

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import world
@@ -15,6 +15,7 @@ from elaswave.integrations.interface.own_loaders import (
     has_stream,
     loader_of_job,
     sampler_of_present_rank,
+    unread_copy,
 )
 from elaswave.integrations.lightning.package import (
     MisconfigurationException,
@@ -51,7 +52,23 @@ def hook_of(trainer: Any) -> LoaderHook:
 def _for_present_rank(given: Any) -> Any:
     """Return a loader that the script has passed to `fit`, with its `DistributedSampler` set to the present rank."""
     sampler = sampler_of_present_rank(given)
-    return given if sampler is None else _update_dataloader(given, sampler, RunningStage.TRAINING)
+    return given if sampler is None else with_sampler(given, sampler, RunningStage.TRAINING)
+
+
+def with_sampler(given: Any, sampler: DistributedSampler, stage: Any) -> Any:
+    """Return the script's loader for the rank of `sampler`, which is a copy of that loader's `DistributedSampler`.
+
+    DDP never rebuilds such a loader, so its class need not accept a sampler. It is rebuilt only for another rank, as
+    its constructor may pass the sampler on.
+    """
+    if (sampler.rank, sampler.num_replicas) == (given.sampler.rank, given.sampler.num_replicas):
+        return unread_copy(given)
+    with suppress(MisconfigurationException, TypeError, ValueError):
+        return _update_dataloader(given, sampler, stage)
+    loader = unread_copy(given)
+    batches = None if given.batch_size is None else BatchSampler(sampler, given.batch_size, given.drop_last)
+    vars(loader).update(sampler=sampler, batch_sampler=batches)
+    return loader
 
 
 def _gets_sampler(trainer: Any, loader: Any) -> bool:

@@ -1,11 +1,11 @@
 """The loaders of Lightning's validation and test, one for each rank, as DDP makes them."""
 
-import copy
 from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from elaswave.integrations.interface import data_parallel
+from elaswave.integrations.lightning.loaders import with_sampler
 from elaswave.integrations.lightning.package import (
     MisconfigurationException,
     _get_distributed_sampler,
@@ -38,14 +38,10 @@ class RankLoaders:
     def _make(self, rank: int) -> DataLoader:
         """Create a rank's loader, with the script's `DistributedSampler` set to that rank, or else with Lightning's."""
         given = self.given
-        sampler = given.sampler
-        if not isinstance(sampler, DistributedSampler):
-            options = given, _is_dataloader_shuffled(given), self._overfit_batches, self._stage
-            sampler = _get_distributed_sampler(*options, num_replicas=self._ranks, rank=rank)
-        elif (sampler.rank, sampler.num_replicas) == (rank, self._ranks):
-            return copy.copy(given)
-        else:
-            sampler = data_parallel.sampler_of_rank(sampler, rank, self._ranks)
+        if isinstance(given.sampler, DistributedSampler):
+            return with_sampler(given, data_parallel.sampler_of_rank(given.sampler, rank, self._ranks), self._stage)
+        options = given, _is_dataloader_shuffled(given), self._overfit_batches, self._stage
+        sampler = _get_distributed_sampler(*options, num_replicas=self._ranks, rank=rank)
         return _update_dataloader(given, sampler, self._stage)
 
 
@@ -57,6 +53,8 @@ def divided(trainer: Any, loader: Any, rank: int, ranks: int) -> Any:
         return loader
     if isinstance(loader.sampler, DistributedSampler):
         has_shares = loader.sampler.num_replicas > 1
+        # A successor's script is told rank 0 in its setup, while the job doesn't count it as the main worker yet.
+        rank = loader.sampler.rank if loader.sampler.num_replicas == ranks else rank
     else:
         has_shares = trainer._accelerator_connector.use_distributed_sampler
     try:
