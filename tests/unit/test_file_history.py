@@ -29,13 +29,13 @@ def earlier_run(tmp_path, monkeypatch):
     Path("out/latest").symlink_to("checkpoint-4")
 
 
-def in_worker(*parts, is_new=False):
+def in_worker(*parts, is_new=False, is_main=True):
     """Run the parts of a script in a fork; returns the last result, as text."""
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
             run = Path("../run").resolve()
-            file_history.watch(run, [str(run)])
+            file_history.watch(run, [str(run)], is_main=is_main)
             if is_new:
                 write_sandbox.begin([str(run)])
             os.write(writer, str([part() for part in parts][-1]).encode())
@@ -135,6 +135,23 @@ def test_files_of_the_setup_of_other_programs_and_of_elaswave_stay_visible():
     write("data/foreign")
     found = in_worker(lambda: sorted(path.name for path in Path("data").rglob("*")), is_new=True)
     assert found == str(["cache", "foreign", "saved", "step-1"])
+
+
+@pytest.mark.parametrize("look", [os.listdir, os.scandir, lambda _: filter(os.path.exists, ["runs/0", "runs/1"])])
+def test_a_folder_of_the_setup_appears_at_the_same_line_and_data_stays(look):
+    def count():
+        return len([*look("runs")]) if os.path.isdir("runs") else 0
+
+    def setup():
+        has_prepared = os.path.exists("data") or write("data/rows")
+        os.makedirs(folder := f"runs/{count()}")
+        write(f"{folder}/config")
+        return folder, count(), Path("data/rows").read_text(), has_prepared
+
+    assert in_worker(lambda: (setup(), begin_training())[0]) == str(("runs/0", 1, "later", None))
+    assert in_worker(lambda: (count(), begin_training())[0], is_main=False) == "1"  # as behind a barrier
+    assert in_worker(setup, is_new=True) == str(("runs/0", 1, "later", True))
+    assert in_worker(count, is_new=True, is_main=False) == "1"
 
 
 def test_a_later_training_finds_the_results_of_earlier_ones_and_not_its_own():

@@ -6,6 +6,8 @@
  *   <training>/new/<path>    an empty file: there was nothing at <path> when the training began
  *   <training>/old/<path>    what was at <path> then, if a setup has read it
  *   <training>/read/<name>   a Bloom filter of what one worker has read in its setups
+ *   <training>/main/<name>   a Bloom filter of the main worker's looks for folders in that training's setup
+ *   <training>/other/<name>  the same of another worker
  *   <training>/lost          a link to a path whose content could not be kept
  *
  * Each name in <path> stands between two `=`, so that no script finds it by a pattern for its checkpoints.
@@ -28,29 +30,43 @@
 static char records[PATH_MAX];
 static Path unnoted; /* beginnings of paths, each followed by a zero byte */
 static int num_begun; /* trainings */
-static bool is_in_setup, sees_past;
+static bool is_in_setup, sees_past, is_main;
+static bool follows_looks; /* not in a child program, which can't know the folders that its worker has come to */
 
 static unsigned char filter[FILTER_BYTES];
 static struct timespec filters_merged_at;
+static struct looks {
+    unsigned char filter[FILTER_BYTES];
+    struct timespec merged_at;
+} own_looks, first_looks[2]; /* in the present setup; those of the first workers by `is_main` */
 static unsigned long long settled[SLOTS]; /* paths that need no further note, such as a log that each step opens */
 static int num_marks[SLOTS];
 static long long kept_bytes, copied_bytes;
 
-int elaswave_history_version(void) { return 1; }
+int elaswave_history_version(void) { return 2; }
 
 bool has_history(void) { return records[0]; }
 
-void elaswave_history(const char *folder, const char *starts, int size, int begun, int in_setup, int past) {
-    if (begun != num_begun) memset(settled, 0, sizeof settled);
+void elaswave_history(const char *folder, const char *starts, int size, int begun, int in_setup, int past,
+                      int of_main) {
+    if (begun != num_begun) {
+        memset(settled, 0, sizeof settled);
+        memset(&own_looks, 0, sizeof own_looks);
+        memset(first_looks, 0, sizeof first_looks);
+    }
     if (size < (int)sizeof unnoted) memcpy(unnoted, starts, size + 1);
     if (strcmp(records, folder)) snprintf(records, sizeof records, "%s", folder);
     num_begun = begun;
     is_in_setup = in_setup;
     sees_past = past;
+    is_main = of_main;
+    follows_looks = true;
     bind_calls();
 }
 
 const unsigned char *elaswave_history_filter(void) { return filter; }
+
+const unsigned char *elaswave_history_looks(void) { return own_looks.filter; }
 
 /* A loader's process would never learn that the setup is over. */
 static void end_setup(void) { is_in_setup = false; }
@@ -96,14 +112,17 @@ static bool read_link(const char *path, Path target) {
 
 /* -- what setups have read --------------------------------------------------------------------------------------- */
 
-static bool test_filter(const char *text, size_t length, bool adds) {
-    unsigned long long hash = hash_of(text, length);
+static bool test_bits(unsigned char *bits, unsigned long long hash, bool adds) {
     bool is_in = true;
     for (int round = 0; round < 3; round++, hash >>= 20) {
-        unsigned char *byte = &filter[hash / 8 % FILTER_BYTES], bit = 1 << hash % 8;
+        unsigned char *byte = &bits[hash / 8 % FILTER_BYTES], bit = 1 << hash % 8;
         is_in &= !!((adds ? __atomic_or_fetch(byte, bit, __ATOMIC_RELAXED) : *byte) & bit);
     }
     return is_in;
+}
+
+static bool test_filter(const char *text, size_t length, bool adds) {
+    return test_bits(filter, hash_of(text, length), adds);
 }
 
 int elaswave_history_has_read(const char *full) { return test_filter(full, strlen(full), false); }
@@ -118,37 +137,30 @@ static void note_read(const char *full) {
     test_filter(full, parent_length(full) + 1, true);
 }
 
-/* Only by its name, which takes no system call. */
-void note_lookup(const char *path) {
-    if (!is_in_setup || !path) return;
-    const char *name = basename(path);
-    test_filter(name, strlen(name), true);
-}
-
-/* One worker removes the shards that all have read. */
-static void merge_filters(void) {
+/* Adds the filters in a part of a record to `bits`, if there are new ones. */
+static void merge_filters(int training, const char *part, unsigned char *bits, struct timespec *merged_at) {
     Path path;
     struct stat status;
-    if (!find(in_newest(path, "read", ""), &status, 0)) return;
-    if (!memcmp(&status.st_mtim, &filters_merged_at, sizeof filters_merged_at)) return;
+    if (!find(in_record(path, training, part, ""), &status, 0)) return;
+    if (!memcmp(&status.st_mtim, merged_at, sizeof *merged_at)) return;
     DIR *stream = opendir(path);
     for (struct dirent *entry; stream && (entry = readdir(stream));) {
-        int file = append_name(in_newest(path, "read", ""), entry->d_name) ? open_real(path, O_RDONLY) : -1;
+        int file = append_name(in_record(path, training, part, ""), entry->d_name) ? open_real(path, O_RDONLY) : -1;
         if (file < 0) continue;
         for (ssize_t size, done = 0; (size = read(file, path, sizeof path)) > 0; done += size)
             for (ssize_t index = 0; index < size && done + index < FILTER_BYTES; index++)
-                filter[done + index] |= path[index];
+                bits[done + index] |= path[index];
         close(file);
     }
     if (stream) closedir(stream);
-    filters_merged_at = status.st_mtim;
+    *merged_at = status.st_mtim;
 }
 
 /* Scripts also look for small files beside those that they read, such as a mark of a complete checkpoint. */
 static bool is_needed(const char *full, const struct stat *status) {
     const char *name = basename(full);
     if (!S_ISREG(status->st_mode)) return S_ISLNK(status->st_mode);
-    merge_filters();
+    merge_filters(num_begun - 1, "read", filter, &filters_merged_at); /* one worker removes what all have read */
     return test_filter(full, strlen(full), false) ||
            (status->st_size <= SMALL_BYTES && test_filter(name, strlen(name), false) &&
             test_filter(full, parent_length(full) + 1, false));
@@ -273,6 +285,137 @@ static bool is_recording(void) { return num_begun && !sees_past && !is_exempt &&
 /* Runs the statement that follows without these hooks, and leaves errno as it was. */
 #define UNOBSERVED for (int error = errno, is_due = is_exempt = true; is_due; is_due = is_exempt = false, errno = error)
 
+/* -- folders that a setup makes ---------------------------------------------------------------------------------
+ *
+ * A script may name its folder by those that it finds. So a new worker misses such a folder as the first workers in its
+ * role have, until it makes that folder itself or writes into it. Lookups and listings are told apart, as another
+ * worker may have made the folder between the two.
+ */
+
+enum look {
+    MADE,
+    MISSED,       /* by a lookup */
+    FOUND,        /* by a lookup, other than after MISSED_OWN */
+    MISSED_OWN,   /* the worker has missed it, and then come to make it */
+    LISTED,       /* its entries */
+    ENTRY,        /* it was in a listing, other than after UNLISTED_OWN */
+    UNLISTED_OWN, /* the worker has listed the folder above, and then come to make it */
+    HOLDS_DATA,   /* a file below it was found */
+    REACHED,      /* this new worker has come to make it */
+};
+
+static bool test_look(struct looks *looks, enum look look, const char *full, size_t length, bool adds) {
+    unsigned long long hash = (hash_of(full, length) + look) * 0x9e3779b97f4a7c15ull;
+    return test_bits(looks->filter, hash ^ hash >> 32, adds);
+}
+
+static bool has_look(struct looks *looks, enum look look, const char *full, size_t length) {
+    return test_look(looks, look, full, length, false);
+}
+
+static void add_look(enum look look, const char *full, size_t length) {
+    test_look(&own_looks, look, full, length, true);
+}
+
+/* The length of the folder above the first `length` bytes of a path. */
+static size_t above(const char *full, size_t length) { return (const char *)memrchr(full, '/', length) - full; }
+
+static bool is_looking(void) { return is_in_setup && !is_exempt && !is_sandboxed(); }
+
+static void note_data_in(const char *full, size_t length) {
+    for (; length; length = above(full, length)) add_look(HOLDS_DATA, full, length);
+}
+
+static void note_found(const char *full, bool is_folder) {
+    size_t length = is_folder ? strlen(full) : parent_length(full);
+    if (!is_folder) note_data_in(full, length);
+    for (; length; length = above(full, length))
+        if (!has_look(&own_looks, MISSED_OWN, full, length)) add_look(FOUND, full, length);
+}
+
+static void note_look(int base, const char *path) {
+    Path full, target;
+    struct stat status;
+    if (!is_noted(base, path, full)) return;
+    if (find(full, &status, 0)) {
+        note_found(full, S_ISDIR(status.st_mode));
+        if (read_link(full, target) && realpath(full, target)) note_found(target, S_ISDIR(status.st_mode));
+    } else {
+        for (; full[0] && !exists(full); full[parent_length(full)] = 0) add_look(MISSED, full, strlen(full));
+    }
+}
+
+void note_lookup(int base, const char *path) {
+    if (!is_in_setup || !path) return;
+    const char *name = basename(path);
+    test_filter(name, strlen(name), true);
+    if (is_looking()) UNOBSERVED note_look(base, path);
+}
+
+static void note_entry(const char *folder, const struct dirent *entry) {
+    Path full;
+    struct stat status;
+    if (is_dots(entry->d_name) || !append_name(strcpy(full, folder), entry->d_name)) return;
+    bool is_folder = entry->d_type == DT_DIR ||
+                     (entry->d_type == DT_UNKNOWN && find(full, &status, 0) && S_ISDIR(status.st_mode));
+    if (!is_folder) note_data_in(folder, strlen(folder));
+    else if (!has_look(&own_looks, UNLISTED_OWN, full, strlen(full))) add_look(ENTRY, full, strlen(full));
+}
+
+/* Notes that this process makes a folder, or writes into one. */
+static void note_reached(const char *full, size_t length) {
+    for (bool is_new_worker = is_sandboxed(); length; length = above(full, length)) {
+        if (is_new_worker) add_look(REACHED, full, length);
+        if (has_look(&own_looks, MISSED, full, length)) add_look(MISSED_OWN, full, length);
+        if (has_look(&own_looks, LISTED, full, above(full, length))) add_look(UNLISTED_OWN, full, length);
+    }
+}
+
+void note_mkdir(int base, const char *path) {
+    Path full;
+    note_creation(base, path);
+    if (is_exempt || !(is_in_setup || sees_past)) return;
+    UNOBSERVED if (is_noted(base, path, full)) {
+        if (!is_sandboxed() && !exists(full)) add_look(MADE, full, strlen(full));
+        note_reached(full, strlen(full));
+    }
+}
+
+static void merge_looks(void) {
+    for (int role = 0; follows_looks && role < 2; role++)
+        UNOBSERVED merge_filters(num_begun, role ? "main" : "other", first_looks[role].filter,
+                                 &first_looks[role].merged_at);
+}
+
+static bool has_any_look(enum look look, const char *full) {
+    return has_look(&first_looks[0], look, full, strlen(full)) || has_look(&first_looks[1], look, full, strlen(full));
+}
+
+/* Whether a setup has made this folder, and this process has not come to that yet. */
+static bool is_ahead(const char *full) {
+    return has_any_look(MADE, full) && !has_look(&own_looks, REACHED, full, strlen(full)) && !is_unnoted(full) &&
+           !leads_to_unnoted(full) && !is_writable(full);
+}
+
+/* Data stays: if it were prepared again, that could take hours, or give other data than the other workers have. */
+static bool is_missed(const char *full) {
+    struct looks *looks = &first_looks[is_main];
+    return has_look(looks, MISSED, full, strlen(full)) && !has_look(looks, FOUND, full, strlen(full)) &&
+           !has_any_look(HOLDS_DATA, full) && is_ahead(full);
+}
+
+/* A folder in which the training has created something is its output, whatever else it holds. */
+static bool is_unlisted(const char *full) {
+    Path mark;
+    struct looks *looks = &first_looks[is_main];
+    size_t parent = parent_length(full);
+    bool has_looked = has_look(looks, LISTED, full, parent) || has_look(looks, MISSED, full, parent);
+    return has_looked && !has_look(looks, ENTRY, full, strlen(full)) && is_ahead(full) &&
+           (!has_any_look(HOLDS_DATA, full) || exists(in_record(mark, num_begun, "new", full)));
+}
+
+/* -- recording files --------------------------------------------------------------------------------------------- */
+
 static void note_write(Path full, int flags) {
     struct stat status;
     unsigned long long hash = hash_of(full, strlen(full)) + !(flags & O_TRUNC);
@@ -291,6 +434,7 @@ static void note_opened_file(int base, const char *path, int flags, bool writes)
     Path full, target;
     if (!is_noted(base, path, full)) return;
     if (read_link(full, target) && realpath(full, target)) strcpy(full, target);
+    if (is_in_setup && flags & (O_WRONLY | O_RDWR | O_CREAT)) note_reached(full, parent_length(full));
     if (writes) note_write(full, flags);
     if (is_in_setup) note_read(full);
 }
@@ -346,7 +490,9 @@ static int end_of_records(void) {
     int end = num_begun;
     if (!sees_past || is_exempt || !is_sandboxed()) return 0;
     while (exists(in_record(record, end, "", ""))) end++;
-    return end > num_begun ? end : 0;
+    if (end == num_begun) return 0;
+    merge_looks();
+    return end;
 }
 
 /* Of a path without links, whose folder was there; `kept` is set for KEPT_FILE. The oldest record decides. */
@@ -379,7 +525,7 @@ static enum past walk(const char *path, bool follows, int end, Path full) {
         if (!strcmp(name, "..") && strchr(full, '/')) full[parent_length(full)] = 0;
         if (!name[0] || is_dots(name)) continue;
         if (!append_name(full, name) || is_of_system(full)) return AS_NOW;
-        if ((past = past_of_entry(full, end, kept)) == MISSING) return MISSING;
+        if ((past = past_of_entry(full, end, kept)) == MISSING || is_missed(full)) return MISSING;
         if (past == KEPT_FOLDER || !(next || follows) || !read_link(past == KEPT_FILE ? kept : full, target)) continue;
         if (++num_links > LINKS_MAX || (next && !append_name(target, next))) return AS_NOW;
         has_turned |= past == KEPT_FILE;
@@ -404,7 +550,7 @@ enum past past_of(int base, const char *path, bool follows, Path out) {
 
 static struct listing {
     DIR *kept;
-    int training, end; /* `kept` is of that training; -1 while the real entries last */
+    int training, end; /* `kept` is of that training; -1 while the real entries last. A first worker has no `end` */
     Path folder;
     struct dirent entry;
 } *listings[LISTINGS_MAX];
@@ -419,6 +565,8 @@ static int slot_of(DIR *stream) {
 
 static bool has_changed_entries(const char *full, int end) {
     Path path;
+    struct looks *looks = &first_looks[is_main];
+    if (has_look(looks, LISTED, full, strlen(full)) || has_look(looks, MISSED, full, strlen(full))) return true;
     for (int training = num_begun; training < end; training++)
         if (exists(in_record(path, training, "new", full)) || exists(in_record(path, training, "old", full)))
             return true;
@@ -427,13 +575,16 @@ static bool has_changed_entries(const char *full, int end) {
 
 DIR *begin_listing(DIR *stream, int base, const char *path) {
     int error = errno, end = stream ? end_of_records() : 0;
-    struct listing *listing = end ? calloc(1, sizeof *listing) : NULL;
-    bool is_wanted = listing && find_start(base, path, listing->folder) &&
-                     walk(path, true, end, listing->folder) != MISSING && has_changed_entries(listing->folder, end);
+    struct listing *listing = end || (stream && is_looking()) ? calloc(1, sizeof *listing) : NULL;
+    bool is_wanted = listing && (end ? find_start(base, path, listing->folder) &&
+                                           walk(path, true, end, listing->folder) != MISSING &&
+                                           has_changed_entries(listing->folder, end)
+                                     : find_start(dirfd(stream), ".", listing->folder));
     for (int slot = 0; is_wanted && listing && slot < LISTINGS_MAX; slot++)
         if (__sync_bool_compare_and_swap(&listed_streams[slot], NULL, stream)) {
             listing->training = -1;
             listing->end = end;
+            if (!end) add_look(LISTED, listing->folder, strlen(listing->folder));
             listings[slot] = listing;
             listing = NULL;
             __sync_fetch_and_add(&num_listings, 1);
@@ -464,7 +615,7 @@ static bool was_listed(struct listing *listing, const char *name) {
     Path full, kept;
     int error = errno;
     bool is_known = !is_dots(name) && append_name(strcpy(full, listing->folder), name);
-    enum past past = is_known ? past_of_entry(full, listing->end, kept) : AS_NOW;
+    enum past past = !is_known ? AS_NOW : is_unlisted(full) ? MISSING : past_of_entry(full, listing->end, kept);
     bool was_there = past == AS_NOW || (past != MISSING && exists(full)); /* otherwise it follows among the kept */
     errno = error;
     return was_there;
@@ -475,6 +626,10 @@ struct dirent *next_entry(DIR *stream, struct dirent *(*read_real)(DIR *)) {
     if (slot < 0) return read_real(stream);
     struct listing *listing = listings[slot];
     struct dirent *entry = NULL;
+    if (!listing->end) {
+        if ((entry = read_real(stream))) UNOBSERVED note_entry(listing->folder, entry);
+        return entry;
+    }
     while (listing->training < 0 && (entry = read_real(stream)))
         if (was_listed(listing, entry->d_name)) return entry;
     if (listing->training < 0) listing->training = num_begun;

@@ -183,7 +183,7 @@ static bool is_listed_writable(const char *full) {
     return false;
 }
 
-static bool is_writable(const char *full) {
+bool is_writable(const char *full) {
     if (starts_with(full, "/proc/") || starts_with(full, "/sys/")) return true;
     if (starts_with(full, "/dev/") && !starts_with(full, "/dev/shm/")) return true;
     if (strstr(full, "/__pycache__") || original_of(full) || has_mark("created", full, strlen(full))) return true;
@@ -258,7 +258,7 @@ static bool find_earlier(int base, const char *path, bool follows, Path out) {
 
 /* The path to read in place of one; `flags` as for fstatat. */
 static const char *route_read(int base, const char *path, int flags, Path out) {
-    note_lookup(path);
+    note_lookup(base, path);
     if (!folder[0]) return path;
     int error = errno;
     bool is_routed = find_stand_in(base, path, out) ? is_visible(out)
@@ -367,7 +367,7 @@ static bool skips_link(int base, const char *path) {
 
 static bool skips_mkdir(int base, const char *path, mode_t mode) {
     Path full, out;
-    note_creation(base, path);
+    note_mkdir(base, path);
     if (!resolve(base, path, full)) return false;
     if (is_writable(full)) {
         if (has_parent(stand_in(out, full))) make_parents(full, 0777); /* such as ~/.cache, for a compiler's cache */

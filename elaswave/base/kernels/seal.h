@@ -25,6 +25,7 @@ enum past { AS_NOW, MISSING, KEPT_FILE, KEPT_FOLDER, ELSEWHERE };
 /* seal.c */
 extern __thread bool is_exempt;
 bool is_sandboxed(void);
+bool is_writable(const char *full);
 void bind_calls(void);
 bool find(const char *path, struct stat *status, int flags);
 bool exists(const char *path);
@@ -39,9 +40,10 @@ unsigned long long hash_of(const char *text, size_t length);
 
 /* file_history.c */
 bool has_history(void);
-void note_lookup(const char *path);
+void note_lookup(int base, const char *path);
 void note_open(int base, const char *path, int flags);
 void note_creation(int base, const char *path);
+void note_mkdir(int base, const char *path);
 void note_stand_in(const char *path, const char *original);
 void note_removal(int base, const char *path);
 void note_rename(int source_base, const char *source, int target_base, const char *target);

@@ -89,7 +89,7 @@ def _watch_files() -> None:
     Scripts whose processes all restart together don't get it.
     """
     if is_worker() and not _starts_anew() and (folder := first_folder()) is not None:
-        write_sandbox.file_history.watch(folder, job_paths())
+        write_sandbox.file_history.watch(folder, job_paths(), is_main=starts_as_main() or initial_workers() == 1)
 
 
 def _starts_anew() -> bool:

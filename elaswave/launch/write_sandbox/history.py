@@ -3,7 +3,10 @@
 A script that resumes by itself looks for its newest file. A new worker that found one of this very job would begin at
 another epoch than the others have, and could not replay their steps. So workers record what they create, overwrite and
 remove from the start of a training, and a sandboxed process sees none of that until its script has begun that training.
-From then on it needs those files, as scripts load what the main worker has saved. See `base/kernels/file_history.c`.
+From then on it needs those files, as scripts load what the main worker has saved.
+
+A script may also name its output folder by those that exist. So a new worker misses a folder that a setup has made as
+the first workers in its role have, until it comes to make that itself. See `base/kernels/file_history.c`.
 """
 
 import ctypes
@@ -53,22 +56,24 @@ class FileHistory:
         self._untracked_prefixes = list[str]()  # prefixes of the paths whose changes are not recorded
         self._trainings_begun = 0
         self._is_in_setup = True
+        self._is_main = False
         self._has_past = True  # in the sandbox, this process sees files as they were before the training
 
     @property
     def is_on(self) -> bool:
         return self._folder is not None
 
-    def watch(self, run_folder: Path, job_paths: Sequence[str]) -> None:
+    def watch(self, run_folder: Path, job_paths: Sequence[str], *, is_main: bool) -> None:
         """Begin to record which files the training changes, so that a new worker's setup can see them as they were.
 
         Call this before the script's first line. `job_paths` are the beginnings of the paths that elaswave itself
-        writes.
+        writes. `is_main` is this process's role in the setup.
         """
         if self.is_on or library.load(library.FILE_HISTORY) is None:
             return
         FILE_HISTORY.check()
         self._folder = run_folder.resolve() / FOLDER
+        self._is_main = is_main
         why = outages.attempt(partial(_why_incomplete, self._folder), "")
         if os.environ.pop(PRESENT_VARIABLE, ""):
             why = "others have failed without them"
@@ -91,16 +96,19 @@ class FileHistory:
     def begin_training(self, index: int) -> None:
         """Note that the script has come to the steps of training number `index`, or to their replay.
 
-        This ends that training's setup, and publishes which files the setup has read.
+        This ends that training's setup, and publishes which files the setup has read, and which folders it has found.
         """
         compiled = library.load(library.FILE_HISTORY) if self.is_on and index >= self._trainings_begun else None
         if compiled is None or self._folder is None:
             return
+        filters = {
+            "read": ctypes.string_at(compiled.elaswave_history_filter(), FILTER_BYTES),
+            "main" if self._is_main else "other": ctypes.string_at(compiled.elaswave_history_looks(), FILTER_BYTES),
+        }
         self._trainings_begun = index + 1
         self._is_in_setup = False
         self.leave_out(compiler_caches(os.environ))
-        reads = ctypes.string_at(compiled.elaswave_history_filter(), FILTER_BYTES)
-        background.write((FOLDER, index), partial(_publish, self._folder / str(index) / "read", reads), retries=True)
+        background.write((FOLDER, index), partial(_publish, self._folder / str(index), filters), retries=True)
 
     def end_training(self) -> None:
         """Note that a training has ended: what follows may be the setup of another one."""
@@ -136,7 +144,7 @@ class FileHistory:
             os.environ.pop(PAST_VARIABLE, None)
         starts = b"".join(os.fsencode(start) + b"\0" for start in self._untracked_prefixes)
         compiled.elaswave_history(
-            bytes(self._folder), starts, len(starts), self._trainings_begun, self._is_in_setup, sees_past
+            bytes(self._folder), starts, len(starts), self._trainings_begun, self._is_in_setup, sees_past, self._is_main
         )
 
 
@@ -155,10 +163,11 @@ def _recorded_paths(record: Path) -> Iterator[str]:
                 yield "".join(f"/{part[1:-1]}" for part in Path(folder, name).relative_to(root).parts)
 
 
-def _publish(folder: Path, reads: bytes) -> None:
-    """Store `reads`, a Bloom filter of the files that a setup has read, named by its digest to avoid duplicates."""
-    folder.mkdir(parents=True, exist_ok=True)
-    write_file(folder / hashlib.sha256(reads).hexdigest()[:16], lambda path: path.write_bytes(reads))
+def _publish(record: Path, filters: dict[str, bytes]) -> None:
+    """Store a setup's Bloom filters in these parts of a record, named by their digests to avoid duplicates."""
+    for part, bits in filters.items():
+        (record / part).mkdir(parents=True, exist_ok=True)
+        write_file(record / part / hashlib.sha256(bits).hexdigest()[:16], partial(Path.write_bytes, data=bits))
 
 
 def remove_history(run_folder: Path) -> None:
