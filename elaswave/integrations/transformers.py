@@ -45,7 +45,13 @@ from elaswave.integrations.trainer.model_parallel import check_early_evaluation,
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
 from elaswave.integrations.trainer.scales import Scales, saved_scales
-from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, leave_if_abandoned, without_gather_of_loss
+from elaswave.integrations.trainer.steps import (
+    StepAbandoned,
+    TrainerSteps,
+    has_hook,
+    leave_if_abandoned,
+    without_gather_of_loss,
+)
 from elaswave.integrations.trainer.stock_loop import StockStep, stock_function_of
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
@@ -324,8 +330,13 @@ class Elastic(_AnyTrainer):
         loader = self.__data.loader
         self.__data.seed_sampler(self.args)
         corrections = self.__data.corrections(self.args, self.__scales.step_size)
+        kind = dataclasses.replace(
+            self.__data.loop_kind(self.args),
+            batches_by_substep=self.__computation.is_by_substep,
+            reads_gradients=has_hook(self, "on_pre_optimizer_step") or has_hook(self, "on_optimizer_step"),
+        )
         runtime.follow_framework(
-            dataclasses.replace(self.__data.loop_kind(self.args), batches_by_substep=self.__computation.is_by_substep),
+            kind,
             corrections,
             after_handover=self.__progress.resume,
             held=(self, self.model, *self.callback_handler.callbacks),

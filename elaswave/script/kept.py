@@ -183,6 +183,11 @@ class Kept:
         """Return the state of each kept object, from index `start` on."""
         return [self.state_of(kept_object) for kept_object in self.objects[start:]]
 
+    def large_states(self) -> list[Any]:
+        """Return the `states` of the models and optimizers, with None for each other object."""
+        large = nn.Module | torch.optim.Optimizer
+        return [self.state_of(thing) if isinstance(thing, large) else None for thing in self.objects]
+
     def state_of(self, kept_object: Any) -> Any:
         """Return an object's state, bypassing a `state_dict` that the script has assigned to an unsharded model.
 

@@ -105,9 +105,7 @@ class ReplicatedEngine(LoopEngine):
     def outdated_state(self) -> dict[str, Any]:
         """Return a new worker's own model and optimizer state, whose memory is reused for the state it receives."""
         kept = self.loop.kept
-        large = torch.nn.Module | torch.optim.Optimizer
-        own_states = [kept.state_of(thing) if isinstance(thing, large) else None for thing in kept.objects]
-        return {"beside": kept.extra_state(), "kept": own_states}
+        return {"beside": kept.extra_state(), "kept": kept.large_states()}
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         """Continue, as a new worker, with the state that the first worker has sent; see `state_to_send`."""

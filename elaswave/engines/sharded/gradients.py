@@ -13,7 +13,7 @@ from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.gradients import Gradients
-from elaswave.script.loop.repetitions import RETAINED_MAX
+from elaswave.script.loop.rank_gradients import RETAINED_MAX
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.sums import Sums
 
@@ -101,7 +101,7 @@ class ShardedGradients(Gradients):
         They do only while a framework's script has all ranks, and within a limit, as these gradients are unsharded.
         """
         loop = self._engine.loop
-        if not (loop.ranks.sharded.are_complete or loop.ranks.repetitions.are_avoided):
+        if not loop.ranks.sharded.are_complete:
             return False
         num_rounds = loop.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
         return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX

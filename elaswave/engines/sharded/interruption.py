@@ -64,10 +64,9 @@ class Interruption(SnapshotPart):
             return not engine.abandon_step()
         if self._shards.has_changed(state) or engine.unkept.find(state.tensors):
             return not engine.abandon_step()
-        # the batches have changed variables, perhaps by invalid values
-        if loop.ranks.batch_changes.has_changed_in_pass():
-            return not engine.abandon_step()
         assert loop.present_step is not None
+        if loop.present_step._round_hooks is not None:  # a new worker would call those hooks alone
+            return not engine.abandon_step()
         loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
         self.is_within_batches = True
         try:

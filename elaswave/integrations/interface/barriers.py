@@ -79,6 +79,9 @@ class Barriers:
         caller = successor.find_caller(1, relays_barrier)
         if caller is None or not is_framework(caller):
             self.meet()
+        elif (loop := self._world.loop) is not None and loop.kind.is_of_framework and self._world.imitated is None:
+            if not self._are_skipped:
+                self._role.end_main_tasks()
         elif not self._are_skipped:
             self._try_to_meet()
 

@@ -37,6 +37,10 @@ def rank_for_loop(world: World, name: str) -> int | None:
     """
     if (rank := world.rank_for_early_work(waits=False)) is not None:
         return rank
+    if world.place is Place.OUTSIDE and _is_part_repeated(world):
+        world.note_divided_work()
+        world.note_divided_loop()
+        return world.rank
     if not divides_loop(world):
         return None
     _begin_parts(world, name)
@@ -49,6 +53,8 @@ def divides_loop(world: World) -> bool:
     if world.place is not Place.OUTSIDE:
         return False
     if (loop := world.loop) is not None:
+        if loop.ranks.are_several:
+            return True
         if loop.is_catching_up:
             return loop.replay.is_following and exchange.was_loop_divided(loop)
         return main_tasks.workers_at_this_place(loop) == world.job_size

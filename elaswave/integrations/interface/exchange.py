@@ -142,7 +142,7 @@ def in_training(
     workers = loop.workers
     loop.close_left_step()
     ranks = loop.ranks
-    if replay.is_following and not (ranks.are_several and ranks.catch_up.join_here(value)):
+    if replay.is_following and not ranks.catch_up.join_here(value):
         entry = replay.take(ReplayKind.COLLECTIVE)
         recorded = replay.decode(entry[DIVIDED] if isinstance(entry, dict) else entry)
         if recorded and len(recorded) < ranks.size:

@@ -167,6 +167,8 @@ class RankGroup(_AnyGroup):
 
     def claim_rank(self) -> int:
         """Return this worker's rank within the group; see `World.claim_rank`, which may wait."""
+        if torch.compiler.is_compiling():
+            self._world.note_compiled_rank()
         if self._ranks is None:
             return self._world.claim_rank()
         return self._ranks.index(self._world.rank) if len(self._ranks) > 1 else 0

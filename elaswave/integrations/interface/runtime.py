@@ -15,7 +15,7 @@ from elaswave.errors import ElasWaveError, PeerLost
 from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
-from elaswave.script.data.seeds import BEFORE_BATCHES
+from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES, EVALUATION
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
@@ -24,6 +24,7 @@ from elaswave.script.loop.kind import LoopKind
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.position import Position, go_on, position_for_framework
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.round_hooks import END_OF_ROUND, RoundHooks
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
@@ -85,7 +86,7 @@ class Runtime:
         Args:
             kind: the loop's world size, and the rules for its data.
             corrections: the rules that differ from earlier releases, and what a resumed run of those is told.
-            after_handover: called in the main worker's successor, when it has loaded the state within a step.
+            after_handover: called in a new worker that has loaded the state within a step.
             held: objects that the framework calls, such as callbacks. Instances of the script's classes count as
                 variables of the script.
             structure: returns what the kept state lacks, so that only a replay can create it.
@@ -243,21 +244,55 @@ class Runtime:
             if parameter.grad is not None:
                 parameter.grad.mul_(factor)
 
-    def evaluate_once(self, evaluate: Callable[[], list[Any]], bytes_max: int) -> list[Any] | None:
-        """Run `evaluate`, record its result in the journal for new workers, and return it.
+    def has_caught_up(self) -> bool:
+        """Return whether this worker is where the others are. A replacement joins if they wait for it at this place."""
+        loop = self._loop
+        return (loop.replay.is_following and loop.ranks.catch_up.join_here()) or not loop.is_catching_up
 
-        A new worker's replay takes the result from there instead, and gets None if the journal has none. Of a result
-        larger than `bytes_max`, only the shapes are recorded.
+    def evaluate_once(self, evaluate: Callable[[], list[Any]], bytes_max: int) -> list[Any] | None:
+        """Run `evaluate` with all ranks, record its result in the journal for new workers, and return it.
+
+        It is called again if a rank fails meanwhile; see `Ranks.evaluate`. A new worker's replay takes the result from
+        the journal instead, and gets None if that has none. Of a result larger than `bytes_max`, only the shapes are
+        recorded.
         """
-        replay = self._loop.replay
-        if replay.is_following:
-            recorded = replay.decode(replay.take(ReplayKind.EVALUATION))
+        loop = self._loop
+        replay = loop.replay
+        if not self.has_caught_up() and replay.is_following:
+            loop.ranks.catch_up.pass_meeting(Meeting.EVALUATION)
+            result = replay.decode(replay.take(ReplayKind.EVALUATION))
+            loop.status.num_evaluations += 1
             replay.resume()
-            return recorded
-        with replay.unrecorded():
-            result = evaluate()
-        replay.record(ReplayKind.EVALUATION, lambda: replay.encode(result, bytes_max))
+        else:
+            with loop.ranks.unrecorded_wait():
+                result = loop.ranks.evaluate(evaluate)
+            replay.record(ReplayKind.EVALUATION, lambda: replay.encode(result, bytes_max))
+        loop.seed_generators(loop.member.step, EVALUATION, loop.status.num_evaluations, AFTER_BATCHES)
         return result
+
+    def logged(self, compute: Callable[[], Any], stand_in: Callable[[], object]) -> Any:
+        """Return the result of work that all workers `compute` together, and log it for a rank's replacement.
+
+        That one runs the `stand_in` for its side effects, and gets the logged result. Any other replay gets None.
+        """
+        ranks = self._loop.ranks
+        if ranks.catch_up.is_past_safe_point:
+            stand_in()
+            return ranks.catch_up.take_logged()
+        if self.is_catching_up:
+            return None
+        result = compute()
+        if ranks.are_several:
+            ranks.snapshots.note_result(result)
+        return result
+
+    def logged_norm(self, computed: Any) -> Any:
+        """Return the norm of the step's gradients, which a rank's replacement can't compute again."""
+        return self._loop.ranks.logged_norm("a framework", computed)
+
+    def hold(self, name: str, values: dict[str, Any]) -> None:
+        """Let a rank's replacement get this dict's entries as they were at the end of the failed worker's batches."""
+        self._loop.script.hold(name, values)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:

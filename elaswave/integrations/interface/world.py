@@ -38,6 +38,8 @@ from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
 
+COMPILED_RANK = "compiled code has read the rank"
+COMPILES_AGAIN = f"{COMPILED_RANK}, so it is compiled again whenever a worker computes a batch of another rank"
 WHILE_LOADING = (
     "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
     "call it where the batch is computed",
@@ -78,6 +80,7 @@ class World:
         self._evaluations = set[object]()  # a token for each open `evaluating` context
         self._notices = Notices(log)
         self.imitated: ImitatedRank | None = None
+        self._compiled_rank: int | None = None
 
     # -- where the script is -----------------------------------------------------------------------------------
 
@@ -106,6 +109,8 @@ class World:
         before = self.imitated, self.is_shown_alone
         self.imitated = imitated
         self._thread.is_alone = False
+        if not imitated.is_loading:
+            self._forget_other_compiled_rank()
         try:
             yield
         finally:
@@ -237,6 +242,7 @@ class World:
         self.has_shares = self.has_divided_loop = False
         self.collectives.is_in_share = False
         self._evaluations.clear()
+        self._forget_other_compiled_rank()
         self.collectives.follows_imitation = False
         self.collectives.has_all_batches = False
         self.collectives.knows_rank = False
@@ -367,11 +373,25 @@ class World:
         if place is Place.BATCH and self.imitated is not None:
             return self.imitated.rank
         loop = self.loop
-        if place is Place.BATCH and loop is not None and loop.ranks.are_several:
+        is_real = place is Place.BATCH and loop is not None and loop.ranks.are_several
+        if loop is not None and is_real and (loop.ranks.whole or loop.assignment.is_own):
             return loop.ranks.own
         if place is Place.ALONE or loop is None:
             return 0
         return model_parallel.rank_for(loop, (loop.status.open_batch or 0) % (self.size // loop.assignment.partners))
+
+    def note_compiled_rank(self) -> None:
+        """Note that `torch.compile` makes the present rank a constant, which keeps the job from shrinking."""
+        self._compiled_rank = self.rank
+        if (loop := self.loop) is not None:
+            loop.ranks.steering.finding = loop.ranks.steering.finding or COMPILED_RANK
+
+    def _forget_other_compiled_rank(self) -> None:
+        """Drop all compiled code if some has another rank than the present one, as torch has no guard for that."""
+        if self._compiled_rank is not None and self._compiled_rank != self.rank:
+            self._compiled_rank = None
+            self._notices.tell(COMPILES_AGAIN, COMPILES_AGAIN)
+            torch.compiler.reset()
 
     @property
     def imitated_rank(self) -> int:

@@ -3,6 +3,7 @@
 import math
 import os
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.data import Epoch
+from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
 from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, logged_names, run_ids_of, update_role
 from elaswave.integrations.lightning.monitors import steering_metrics
@@ -184,8 +186,9 @@ class Fit:
         steps = self._strategy.job.steps(
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
+        kind = loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None)
         self._runtime.follow_framework(
-            loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None),
+            replace(kind, reads_gradients=bool(hooks_of_script(trainer, *BEFORE_UPDATE))),
             loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=partial(self._after_handover, progress),
             held=(self._trainer.lightning_module, *trainer.callbacks),
@@ -214,7 +217,7 @@ class Fit:
         self._loader.end()
 
     def _after_handover(self, progress: Progress) -> None:
-        """Restore the Trainer's counters and start logging, once this worker has a failed main worker's state."""
+        """Restore the Trainer's counters and its role in logging, once this worker has got a state within a step."""
         progress.resume()
         update_role()
 

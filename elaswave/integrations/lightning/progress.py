@@ -1,7 +1,7 @@
 """The position of Lightning's Trainer, as a state that new workers get and that a repeated step begins with."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -33,6 +33,7 @@ class Progress:
 
     Attributes:
         is_running: whether the Trainer has asked for a step. Before that, it has no state to share.
+        before_loading: called before a state is loaded.
     """
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
@@ -40,6 +41,7 @@ class Progress:
         self._monitors = trainer.strategy.by_ranks.monitors
         self._is_sharded = is_sharded  # sharded weights can't be recognized by their address, and no hook swaps them
         self.is_running = False
+        self.before_loading: Callable[[], None] = lambda: None
         self._pending_loop_state = dict[str, Any]()
         self._unsendable_parts = set[str]()
         self._loaded_state: dict[str, Any] = {"inside": False}
@@ -52,18 +54,21 @@ class Progress:
             world.tell(SAVES_EACH_STEP.format(f"{type(owner).__name__}.{name}"))
 
     def state_dict(self) -> dict[str, Any]:
-        if not self.is_running:
-            return self._loaded_state  # a worker that has resumed passes it on, before its Trainer runs
+        if self._pending_loop_state or not self.is_running:
+            return self._loaded_state  # a worker that has resumed passes it on, before its Trainer has those counters
         return self.counters() | {"checkpoint": self._reduced_checkpoint()}
 
     def counters(self) -> dict[str, Any]:
         """Return the state of the fit loop and of the monitors; `inside` marks it as that of a running Trainer."""
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
+        if (slots := self._trainer.strategy.slots) is not None:
+            slots.rewind(loops)
         return {"inside": True, "loops": loops, COUNTS_BATCHES_KEY: True} | self._monitors.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
+        self.before_loading()
         if not state["inside"]:
             return
         self._loaded_state = dict(state)
@@ -148,12 +153,11 @@ class Progress:
         weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:
             return
-        if Runtime(job).is_catching_up:
-            job.on_main(dict)  # takes part without comparing, as its weights are untrained
-            return
-        digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
-        for name, digest in job.on_main(lambda: digests).items():
-            if digests.get(name) != digest:
+        is_trained = not Runtime(job).is_catching_up  # otherwise it takes part without comparing
+        compared = weights.items() if is_trained else ()
+        digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in compared}
+        for name, digest in (job.on_main(lambda: digests) or {}).items():
+            if is_trained and digests.get(name) != digest:
                 why = "change it only by values that are the same on all, not by single batches"
                 raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
 

@@ -101,7 +101,7 @@ def _logged_in_training(validation: Validation, job: Job) -> Logged:
             if runtime.is_catching_up and not role.is_successor:
                 return validation.stand_in()
             return _compute(validation, Rounds(job if runtime.has_begun_with_all else None))
-    if not runtime.is_catching_up:
+    if runtime.has_caught_up():
         rounds_of = partial(Rounds, job if runtime.is_between_batches else None)
         return Logged(*runtime.evaluate_once(lambda: [*_compute(validation, rounds_of())], RECORDED_BYTES_MAX) or ())
     validation.meet_successor()

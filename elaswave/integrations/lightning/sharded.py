@@ -242,6 +242,7 @@ class RepeatingStepLoader(StepLoader):
         self._number_of_first = self._first_step and self._first_step.number
         # By step number, the Trainer's state at the start of the last two steps.
         self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()
+        progress.before_loading = self._undo_next_step
         fit = self._strategy.trainer.fit_loop
         fit.on_run_end = partial(self._end_fit, fit)
 
@@ -265,10 +266,14 @@ class RepeatingStepLoader(StepLoader):
         if step.number not in self._beginnings:
             return False
         assert self._progress is not None
-        counters, undo = self._beginnings[step.number]
-        undo.put_back()
+        counters, _ = self._beginnings[step.number]
         self._progress.load_state_dict(copy.deepcopy(counters))
         return True
+
+    def _undo_next_step(self) -> None:
+        """Put back what a failed step has changed in Lightning's objects, before a new worker gets their values."""
+        if (beginning := self._beginnings.get(self._strategy.job.step + 1)) is not None:
+            beginning[1].put_back()
 
     def _repeat_first_hooks(self, step: Step) -> None:
         """Run the script's hooks for the start of the training and of the epoch again.

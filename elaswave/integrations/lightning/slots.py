@@ -37,6 +37,8 @@ from elaswave.integrations.trainer.attributes import replaced
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.step import Step
 
+BATCH_PROGRESS = "epoch_loop.batch_progress"  # keys in the state of the fit loop
+OPTIMIZER_PROGRESS = "epoch_loop.automatic_optimization.optim_progress"
 LACKS_GRADIENTS = "{} reads .grad between two accumulated batches, where a sharded model has none"
 STOPS_LATER = "should_stop is set between two accumulated batches. The step is finished first, unlike under torchrun"
 SKIPS_BATCHES = ("has returned -1, but the other workers need this one's batches", "use limit_train_batches")
@@ -53,6 +55,7 @@ class Slots:
     def __init__(self, trainer: Any, runtime: Runtime, ranks: int, log: StepLog, rows: DirectRows) -> None:
         self._trainer = trainer
         self._epoch_loop = trainer.fit_loop.epoch_loop
+        self._optimizer_progress = self._epoch_loop.automatic_optimization.optim_progress
         self._runtime = runtime
         self._ranks = ranks
         self._num_slots: int = trainer.accumulate_grad_batches
@@ -73,6 +76,10 @@ class Slots:
         self.after_batches = list[Callable[[], None]]()
         self._hooks = {name for _, name in hooks_of_script(trainer, BATCH_START, BATCH_END, "optimizer_step")}
         self._has_batch_hooks = bool(self._hooks & {BATCH_START, BATCH_END})
+        self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks behind the update
+        if BATCH_END in self._hooks:
+            runtime.hold("training_step's outputs", self._outputs)
+        self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
         self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
 
     @contextmanager
@@ -106,10 +113,10 @@ class Slots:
         """Whether a step has begun whose gradients aren't summed yet."""
         return self.step is not None and not self._is_summed
 
-    def rewind(self, checkpoint: dict[str, Any]) -> None:
-        """Let a checkpoint from within a step's batches resume at that step's start, whose weights it has."""
-        if self.is_within_batches and "loops" in checkpoint:
-            checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"] = copy.deepcopy(self._progress_before_step)
+    def rewind(self, loop_state: dict[str, Any]) -> None:
+        """Set the counters in the fit loop's state to the step's start, if it is taken within the step's batches."""
+        if self.is_within_batches:
+            loop_state.update(copy.deepcopy(self._progress_before_step))
 
     @property
     def _num_rounds(self) -> int:
@@ -130,11 +137,15 @@ class Slots:
             raise NotElastic("Trainer(accumulate_grad_batches)", accumulate, reason, "call `fit` anew for another size")
         self.step = step
         self._first_batch = NO_BATCH
-        self._progress_before_step = self._epoch_loop.batch_progress.state_dict()
         self._runtime.pause_between_rounds(
             step, opens_rounds=True, has_hooks=bool(self._hooks), shows_gradients=self._has_batch_hooks
         )
+        self._progress_before_step = {}  # nothing is counted until the first batch is there
         self._begin_pass()
+        self._progress_before_step = {
+            BATCH_PROGRESS: self._epoch_loop.batch_progress.state_dict(),
+            OPTIMIZER_PROGRESS: self._optimizer_progress.state_dict(),
+        }
         update_role()
         self._rows.begin_step()
         num_begun = self._epoch_loop.batch_progress.current.ready
@@ -157,6 +168,7 @@ class Slots:
     def _begin_pass(self) -> None:
         """Begin a pass over the step's batches, and fetch this worker's first one."""
         self._is_summed = False
+        self._has_zeroed = False
         self._batches = iter(self.step)
         with self._outside_of_hooks():
             self._next_batch = next(self._batches, NO_BATCH)
@@ -253,6 +265,9 @@ class Slots:
                 batch = self._on_device(self._next_batch, self._distance - 1)
         while not self._is_summed:
             self._compute_up_to_pause(batch, optimizer)
+        if world.is_replacing and BATCH_END in self._hooks:
+            self._result.extra = {**self._outputs}
+            self._result.loss = self._result.extra.pop("loss", None)
         self._runtime.scale_gradients(self._num_rounds)  # the job takes the mean, and Lightning has divided each loss
         update_role()
         self._rows.end_batches()
@@ -293,16 +308,30 @@ class Slots:
             closure = type(optimization)._make_closure(optimization, kwargs, optimizer, loop.batch_idx)
             # Even a step's only batch lacks the last step's gradients, which Lightning zeroes after `training_step`.
             hooks = BEFORE_ZERO_GRAD + (AROUND_BACKWARD if len(self.step.batches) > 1 else ())
-            with telling_of_gradient_reads(self._trainer.lightning_module, *hooks):
+            with telling_of_gradient_reads(self._trainer.lightning_module, *hooks), self._counting_one_zeroing():
                 loss = closure()
         if self._number_of_result in (None, number := self._runtime.batch_in_step):
             self._number_of_result = number if self._runtime.is_own_batch else None
             self._result = closure.consume_result()
             self._result.closure_loss = None  # frees its graph
+            if BATCH_END in self._hooks:
+                self._outputs.clear()
+                self._outputs.update(self._result.asdict())
         if loss is not None:
             self.step.log(loss=loss * self._num_slots)  # undoes Lightning's division by the accumulation
 
     # -- the loop's counters -----------------------------------------------------------------------------------
+
+    @contextmanager
+    def _counting_one_zeroing(self) -> Iterator[None]:
+        """Let Lightning count only the first `zero_grad` of a pass, however many batches this worker computes."""
+        counters = self._optimizer_progress.optimizer.zero_grad
+        before = dict(vars(counters.total)), dict(vars(counters.current))
+        yield
+        if self._has_zeroed:
+            vars(counters.total).update(before[0])
+            vars(counters.current).update(before[1])
+        self._has_zeroed |= vars(counters.total) != before[0]
 
     @contextmanager
     def _counters_kept(self) -> Iterator[None]:

@@ -376,10 +376,14 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Write a checkpoint on the main worker; if that fails meanwhile, the next one writes it."""
-        if self.slots is not None:
-            self.slots.rewind(checkpoint)
+        is_outdated = world.is_replacing and "optimizer_states" in checkpoint  # made before this worker got the state
 
         def write() -> None:
+            if is_outdated:
+                with world.without_barriers():
+                    checkpoint.update(self.trainer._checkpoint_connector.dump_checkpoint(weights_only=False))
+            if self.slots is not None and "loops" in checkpoint:
+                self.slots.rewind(checkpoint["loops"]["fit_loop"])
             # Hyperparameters may lead to the Trainer, which holds the job. It is saved as None, as a module's is.
             with replaced(self.trainer, __reduce_ex__=lambda _: (type(None), ())):
                 self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)

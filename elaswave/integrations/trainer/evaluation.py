@@ -152,7 +152,7 @@ class _Evaluation:
     def run(self, plain_loop: PlainLoop) -> Any:
         """Run the Trainer's own evaluation loop, in which each prediction step returns the outputs of all ranks.
 
-        If a failure abandons the step, the Trainer's attributes are restored, as the evaluation will be repeated.
+        If a failure ends it, the Trainer's attributes are restored, as the evaluation will be repeated.
         """
         trainer = self._trainer
         undo = mark_attributes(trainer)
@@ -166,7 +166,7 @@ class _Evaluation:
         try:
             with shared, replaced(trainer, **replacements), callbacks, world.alone():
                 return plain_loop(self.loader)
-        except StepAbandoned:
+        except BaseException:
             undo()
             raise
 

@@ -36,6 +36,12 @@ class StepMetrics:
         self._tokens_before = getattr(trainer, TOKEN_COUNT, None)
         self._lists.clear()
 
+    def begin_batch(self) -> None:
+        """Forget what another batch has collected; a replacement has got that of a survivor's interrupted one."""
+        self._lists.clear()
+        if self._tokens_before is not None:
+            setattr(self._trainer, TOKEN_COUNT, self._tokens_before)
+
     def end_batch(self, *, is_of_rank_0: bool) -> None:
         """Take what the trainer has collected in a batch, and log it with the step if the batch is rank 0's."""
         self._lists.pop("num_tokens", None)

@@ -142,7 +142,8 @@ class Progress:
             trainer.control.should_training_stop = saved_state["stops"] or step >= trainer.state.max_steps
         self._pending_sums = saved_state["sums"]
         if self._has_steps_begun:
-            is_at_start = not self.is_newcomer  # a state from before the first step has no `_tr_loss`
+            # A state from before the first step has no `_tr_loss`, until a recovery has loaded it.
+            is_at_start = self.is_at_start or not self.is_newcomer
             start = {"_tr_loss": 0.0, "_total_loss_scalar": 0.0, "_globalstep_last_logged": trainer.state.global_step}
             self._pending_sums = start | self._pending_sums
             self.resume()

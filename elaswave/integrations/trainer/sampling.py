@@ -7,6 +7,7 @@ import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -57,25 +58,28 @@ class SampledSteps(TrainerSteps):
 
     def sample(self, step: Step) -> None:
         """Sample the batches of all ranks together with the other workers; a replay leaves that out."""
-        self._by_rank = []
         runtime = self._runtime
         if self._counts_tokens_ahead:
             self._counts = runtime.count_first(step, lambda batch: [None, self._tokens_ahead(batch)])
-        if not runtime.is_catching_up:
-            self._sample_together(step)
+        with runtime.unrecorded(), without_generation():
+            results = runtime.logged(partial(self._sample_together, step), partial(self._sample_own, step))
+        self._by_rank = [RankSamples(*result) for result in (results or [])[:: self._group_size]]
         runtime.reseed(step)
 
-    def _sample_together(self, step: Step) -> None:
-        """Run `get_batch_samples` for every rank, shared among the workers, and store the results of all ranks."""
-        runtime = self._runtime
-        sampling = _Sampling(self._trainer, runtime.load_ahead(step), step, self.ranks)
-        with runtime.unrecorded(), without_generation():
-            rounds = Rounds(self._job)
-            results = rounds.compute_next(sampling)
-        if results is None:
+    def _sample_together(self, step: Step) -> list[Any]:
+        """Run `get_batch_samples` for every rank, shared among the workers, and return the results of all ranks."""
+        sampling = _Sampling(self._trainer, self._runtime.load_ahead(step), step, self.ranks)
+        rounds = Rounds(self._job)
+        if (results := rounds.compute_next(sampling)) is None:
             raise StepAbandoned
         self._own_rank = rounds.own_rank
-        self._by_rank = [RankSamples(*result) for result in results[:: self._group_size]]
+        return results
+
+    def _sample_own(self, step: Step) -> None:
+        """Run `get_batch_samples` in a replacement, for what it changes of that rank's variables."""
+        sampling = _Sampling(self._trainer, self._runtime.load_ahead(step), step, self.ranks)
+        Rounds(self._job).compute_own(sampling)
+        self._own_rank = -1  # its batches get the attributes that the failed worker has assigned
 
     @contextmanager
     def _sampled(self, inputs: Any) -> Iterator[tuple[Any, Any]]:

@@ -56,10 +56,12 @@ def without_gather_of_loss() -> AbstractContextManager[None]:
     return replaced(transformers.trainer, nested_gather=lambda loss, *_: loss)
 
 
-def has_substep_hook(trainer: Any) -> bool:
-    """Return whether any callback has an `on_substep_end` other than the empty default."""
-    hooks = (getattr(callback.on_substep_end, "__func__", None) for callback in trainer.callback_handler.callbacks)
-    return any(hook is not transformers.TrainerCallback.on_substep_end for hook in hooks)
+def has_hook(trainer: Any, name: str) -> bool:
+    """Return whether any callback has this hook, other than the empty default."""
+    hooks = (
+        getattr(getattr(callback, name, None), "__func__", None) for callback in trainer.callback_handler.callbacks
+    )
+    return any(hook is not getattr(transformers.TrainerCallback, name) for hook in hooks)
 
 
 def counts_tokens(args: Any) -> bool:
@@ -144,7 +146,7 @@ class TrainerSteps:
         self._metrics = StepMetrics(trainer, step)
         rounds = self._rounds_of(step)
         trainer.current_gradient_accumulation_steps = int(rounds) if rounds.is_integer() else rounds
-        if rounds > 1 and has_substep_hook(trainer):
+        if rounds > 1 and has_hook(trainer, "on_substep_end"):
             runtime.pause_between_rounds(step)
         for inputs in step:
             self._show_tokens()
@@ -152,6 +154,7 @@ class TrainerSteps:
                 yield
                 continue
             world.begin_batch()
+            self._metrics.begin_batch()
             counted = _versions_in(inputs) if self._counts_tokens_ahead else None
             if self._context_size > 1:  # it is cut in place, and may be computed again
                 inputs = copy.deepcopy(inputs)
@@ -159,6 +162,7 @@ class TrainerSteps:
                 self._train_on(model, step, batch, items, loss_factor=rounds, counted=counted)
             is_first_piece = world.rank % self._group_size == 0
             self._metrics.end_batch(is_of_rank_0=runtime.batch_in_step % self.ranks == 0 and is_first_piece)
+            trainer.state.num_input_tokens_seen = self._tokens_before
 
     def _add_loss(self, loss: float) -> None:
         """Add a step's loss to the Trainer's sum; as there, a filtered NaN or infinity counts as the mean so far."""

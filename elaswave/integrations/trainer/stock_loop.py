@@ -17,6 +17,7 @@ from accelerate.state import GradientState
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role
+from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
 from elaswave.job import Job
@@ -159,7 +160,7 @@ class StockStep:
     # -- behind the update -------------------------------------------------------------------------------------
 
     def _note_norm(self, *args: Any, **more: Any) -> Any:
-        norm = self._trainer._get_grad_norm(*args, **more)
+        norm = Runtime(self._job).logged_norm(self._trainer._get_grad_norm(*args, **more))
         self._progress.last_update = norm, None
         return norm
 

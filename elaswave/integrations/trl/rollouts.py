@@ -26,7 +26,7 @@ from elaswave.integrations.trainer.attributes import overrides, replaced
 from elaswave.integrations.trainer.generation import unsharded_weights
 from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.model_parallel import NOT_ELASTIC
-from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, has_substep_hook
+from elaswave.integrations.trainer.steps import StepAbandoned, TrainerSteps, has_hook
 from elaswave.integrations.trl.metrics import (
     BatchMetrics,
     add_metrics,
@@ -120,7 +120,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None, posit
     parts = getattr(args, "steps_per_generation", None) or accumulation
     if hasattr(trainer, "_generate_and_score_completions"):
         marks = Runtime(job).marks_of_run(position, [trainer.model])
-        is_wanted = has_substep_hook(trainer) and not isinstance(trainer.train_dataset, IterableDataset)
+        is_wanted = has_hook(trainer, "on_substep_end") and not isinstance(trainer.train_dataset, IterableDataset)
         schedule = Schedule(
             workers=workers,
             accumulation=accumulation,
@@ -205,7 +205,7 @@ class Rollouts(TrainerSteps):
         lists = metric_lists(trainer)
         self._earlier_metrics = {name: list(values) for name, values in lists.items()}
         take_metrics(lists)
-        if self.substeps_in(step) > 1 and has_substep_hook(trainer):
+        if self.substeps_in(step) > 1 and has_hook(trainer, "on_substep_end"):
             if self.micro_steps == 1:
                 self._runtime.pause_between_rounds(step)
             else:

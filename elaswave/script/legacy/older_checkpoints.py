@@ -1,7 +1,7 @@
-"""Read what checkpoints without a journal have of the script's own values.
+"""Read what older checkpoints have of the script's own values.
 
-They list objects: the path to each, what it takes to make one, whether the script had made it anew, and the parts that
-had changed. A part refers to another object by its path.
+Those without a journal list objects: the path to each, what it takes to make one, whether the script had made it anew,
+and the parts that had changed. A part refers to another object by its path.
 """
 
 import ast
@@ -18,13 +18,29 @@ from torch import nn
 
 from elaswave.base.log import worker_log
 from elaswave.script.variables import objects
-from elaswave.script.variables.changes import format_paths
+from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.objects import Roots
+from elaswave.script.variables.own_values import values_of
 from elaswave.state import rng, states
 
 STEP = re.compile(r"\.?(\w+)|'s (\w+)|\[((?:'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|[^\]'\"])*)\]")
 OF_MODULES = ("_parameters", "_buffers", "_modules")
 MADE_BY = {np.random.Generator: np.random.default_rng, np.random.RandomState: np.random.RandomState}
+
+
+def variables_by_rank(of_all: Sequence[str], of_some: Sequence[str], parts: Sequence[Any]) -> dict[int, torch.Tensor]:
+    """Convert the entry `framework_ranks` of a Trainer's or Lightning's checkpoint to the encoded variables by rank.
+
+    That entry has the paths that are the own of all ranks, those of some, and for each rank its number and variables.
+    The other variables may be outdated there. A job that has shrunk may have had any ranks, but a resumed one counts
+    from 0.
+    """
+    by_rank = dict[int, torch.Tensor]()
+    for rank, (_, data, *_) in enumerate(sorted(parts, key=lambda part: part[0])):
+        values = values_of(data.numpy().tobytes())
+        values.records = {path: values.records[path] for path in within(values.records, {*of_all, *of_some})}
+        by_rank[rank] = torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8)
+    return by_rank
 
 
 def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:

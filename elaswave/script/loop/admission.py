@@ -26,6 +26,7 @@ from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.script.replay.rank_catch_up import AWAITED_STAGES, FETCHING_STAGES
 from elaswave.state import states
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -166,7 +167,8 @@ class Admission:
 
         The members with the state call this once all new ones have signalled that they are ready. Collective.
         """
-        with self._member.phase(Phase.MIGRATE, {}):
+        # A new worker must not change what the script draws next.
+        with self._member.phase(Phase.MIGRATE, {}), restoring(GLOBAL_GENERATORS):
             if self._workers.is_first:
                 world = self._member.world()
                 self._sends = [world.isend(_signal(), peer, MEET_TAG) for peer in self._neighbours()[1]]
@@ -185,13 +187,14 @@ class Admission:
         parent, children = self._neighbours()
         assert parent is not None
         if can_join and self._loop.cursor.next_batch is not None:
-            self._loop.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
+            with restoring(GLOBAL_GENERATORS):
+                self._loop.batches.shuffle_ahead(self._loop.cursor.next_batch[0])
         try:
             self._await_signals(children, READY_TAG, "new workers that replay the last steps")
             self._sends = [world.isend(_signal(), parent, READY_TAG)]
             self._await_signals([parent], MEET_TAG, "the other workers to end their step")
             self._sends = [world.isend(_signal(), child, MEET_TAG) for child in children]
-            with member.phase(Phase.MIGRATE, {}):
+            with member.phase(Phase.MIGRATE, {}), restoring(GLOBAL_GENERATORS):
                 self._meet(can_join=can_join)
             self.is_unreported = workers.has_state
             self.report_arrival()
@@ -300,7 +303,7 @@ class Admission:
         elif world.rank in peers and not progress[world.rank].can_join:
             raise Differs(f"has not come to the place of its script where the others wait. {DIFFERS}")
 
-    def _pass_rank_values(self, peers: Sequence[int]) -> Any:
+    def _pass_rank_values(self, peers: Sequence[int], *, are_at_same_place: bool) -> Any:
         """Send replacements the variables of their ranks, and those that all ranks have in common.
 
         On the replacements, it returns the ranks' variables and the place in the script where the survivors wait.
@@ -317,7 +320,10 @@ class Admission:
         sent = states.broadcast(world, sent if workers.is_first else None, self._source(), self._member.device)
         survivors = [world.members.index(worker_id) for worker_id in workers.ids]
         own_paths = ranks.catch_up.paths_of_own(sent[0]) if world.rank in peers else ()
-        loop.script.compare(world, survivors, peers, self._member.device, own_paths)
+        if loop.kind.is_of_framework and not are_at_same_place:  # the survivors' framework has counted on
+            own_paths = None
+        has_been_main = ranks.catch_up.is_past_safe_point and ranks.own == 0
+        loop.script.compare(world, survivors, peers, self._member.device, own_paths, has_been_main=has_been_main)
         return sent
 
     def _lend_state(self, peers: Sequence[int]) -> None:
@@ -329,12 +335,15 @@ class Admission:
         kept = self._loop.kept
         world = self._member.world()
         if self._workers.is_first:
-            states.send_to(world, {"beside": kept.extra_state(), "kept": kept.states()}, self._source(), peers)
+            own_states = kept.large_states() if self._loop.kind.is_of_framework else kept.states()
+            states.send_to(world, {"beside": kept.extra_state(), "kept": own_states}, self._source(), peers)
         elif world.rank in peers:
             state = states.send_to(world, self._loop.engine.outdated_state(), self._source(), peers)
             kept.load_extra_state(state["beside"])
-            kept.load(state["kept"])
-        sent = self._pass_rank_values(peers)
+            for kept_object, sent_state in zip(kept.objects, state["kept"], strict=True):
+                if sent_state is not None:
+                    kept.load_one(kept_object, sent_state)
+        sent = self._pass_rank_values(peers, are_at_same_place=False)
         if world.rank in peers:
             with self._loop.replay.unrecorded():
                 self._loop.ranks.catch_up.go_live(*sent)
@@ -343,9 +352,10 @@ class Admission:
         """Give the present state to replacements that have come to where the survivors wait, and make them active."""
         loop = self._loop
         world = self._member.world()
-        self._pass_state(peers)
+        with loop.ranks.catch_up.keeping_own_values():
+            self._pass_state(peers)
         self._pass_checks(peers, is_late=True)
-        sent = self._pass_rank_values(peers)
+        sent = self._pass_rank_values(peers, are_at_same_place=True)
         try:
             if world.rank in peers:
                 loop.ranks.load(ranks_state)
@@ -381,8 +391,7 @@ class Admission:
         own_lines = len(replay.journal)
         if self._workers.has_state and not is_resuming:
             own_lines = loop.inspector.num_settled_lines if self._member.has_committed_step else 0
-            point = None if loop.ranks.takeover.is_on else loop.ranks.snapshots.point
-            if point is not None:  # a replacement must not pass it unawares
+            if (point := loop.ranks.snapshots.point) is not None:  # a replacement must not pass it unawares
                 own_lines = min(own_lines, point.place[0])
         lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
         fewest_lines = min(lines[peer] for peer in self._new_members())
@@ -482,7 +491,8 @@ class Admission:
         referee = loop.rechecks.referee
         world = self._member.world()
         if is_late and self._workers.has_state:
-            referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1)
+            has_begun = loop.kind.is_of_framework and loop.ranks.is_waiting and loop.is_in_step  # without such a check
+            referee.note_newcomers([world.members[peer] for peer in joining], self._member.step + 1 + has_begun)
         own_state = [referee.state(), loop.verification.reference, loop.inspector.causes]
         sent = own_state if self._workers.is_first else None
         state, reference, causes = states.broadcast(world, sent, self._source())

@@ -42,10 +42,15 @@ class BatchAssignment:
         self.counts = True
         self.done: dict[int, dict[str, Any]] = {}
         self._filled = set[int]()
+        self._is_of_step = True
         self._redistributed: tuple[int, Computed] = -1, ()  # the agreement count at the last failure, and who had what
 
-    def begin(self, batches: int) -> None:
-        """Start a pass over so many batches, of which none is computed yet."""
+    def begin(self, batches: int, *, is_of_step: bool = True) -> None:
+        """Start a pass over so many batches, of which none is computed yet.
+
+        A real rank's batches of a step are left to its replacement; those of `job.share` go to the others at once.
+        """
+        self._is_of_step = is_of_step
         self.all_batches = range(batches)
         self.num_fillers = 0
         self.counts = True
@@ -108,8 +113,8 @@ class BatchAssignment:
         size = len(self.all_batches)
         ranks = self._ranks
         # Batches are redistributed only in the pass in which the members have changed.
-        if computed and agreed == self._workers.agreements and not ranks.are_real:
-            planned = share_of_rest(self._workers.own_id, computed, size, ranks.size or size)
+        if computed and agreed == self._workers.agreements and not (ranks.are_real and self._is_of_step):
+            planned = share_of_rest(self._workers.own_id, computed, size, ranks.whole or size)
         else:
             planned = self.even_share(size)
         return [number for number in planned if number not in self.done]
@@ -117,7 +122,7 @@ class BatchAssignment:
     @property
     def turn(self) -> int:
         """This worker's index among those that divide the batches, counted from the main worker."""
-        return self._ranks.turn_after_main
+        return self._ranks.own if self._ranks.are_real else self._ranks.turn_after_main
 
     @property
     def piece(self) -> int:
@@ -134,15 +139,13 @@ class BatchAssignment:
     def even_share(self, batches: int) -> Sequence[int]:
         """Return the numbers of this worker's batches in a pass of so many, if the members stay the same.
 
-        If the script has ranks, the share consists of all batches of some ranks.
+        If a rank's batches stay together, the share consists of all batches of some ranks.
         """
         ranks = self._ranks
-        if ranks.are_real:
+        if ranks.are_real and (self._is_of_step or not ranks.missing):
             return range(ranks.own, batches, ranks.size)
-        own_ranks = range(self.turn, ranks.size or batches, len(self._workers.ids))
-        return (
-            [number for rank in own_ranks for number in range(rank, batches, ranks.size)] if ranks.size else own_ranks
-        )
+        own_ranks = range(ranks.turn_after_main, ranks.whole or batches, len(self._workers.ids))
+        return [number for rank in own_ranks for number in range(rank, batches, ranks.whole or batches)]
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         """Let the batches that no member has computed be divided anew, after the members have changed.

@@ -5,6 +5,7 @@ worker computes the batches of several ranks one after another, and the step tak
 A model-parallel group counts as one rank here, and each of its workers gives the same value.
 """
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -29,6 +30,9 @@ class RoundPosition(NamedTuple):
 
     round: int
     precedes_batch: bool = False
+
+
+COUNTS = RoundPosition(-sys.maxsize)
 
 
 @dataclass(slots=True)
@@ -132,7 +136,11 @@ class BatchCollectives:
             return
         self._batch.has_begun = True
         may_guess = self._are_of_script or not self._has_passed
-        if may_guess and self._pauses_before_work is None and not self._loop.ranks.are_real:
+        if (
+            may_guess
+            and self._pauses_before_work is None
+            and not (self._loop.ranks.are_real and self._loop.ranks.whole)
+        ):
             self._loop.script.snapshot_before_pass()
         self._pauses_before_work = self._num_pauses
 
@@ -238,6 +246,17 @@ class BatchCollectives:
             this_worker.guessed_call = call
         return attempt.gather(name, value)
 
+    def gather_counts(self, own_counts: list[Any]) -> list[Any]:
+        """Return the counts that real ranks exchange before their batches; none if some ranks are given up.
+
+        They are logged like a collective's result, for a replacement that joins later in the pass.
+        """
+        while self._loop.ranks.are_several and not self._known(COUNTS).num_certain:
+            if (values := self._exchange("counts", own_counts)) is not None:
+                self._knowledge[COUNTS] = Knowledge().with_result(Result("counts", values))
+        known = self._known(COUNTS)
+        return [count for result in known.results[: known.num_certain] for part in result.values for count in part]
+
     def meet(self, size: int) -> bool:
         """Wait for all `size` ranks if each has a worker that comes to this place, and return whether they have met.
 
@@ -266,10 +285,10 @@ class BatchCollectives:
         assignment = loop.assignment
         if batch.has_begun and not batch.is_own:
             return False
-        if loop.ranks.are_several:
+        if loop.ranks.are_several and loop.ranks.whole:
             return batch.has_begun or not loop.script.will_put_back
         has_all = len(loop.workers.ids) == size * assignment.partners and not loop.ranks.is_pass_void
-        if not has_all or self._failed_at == loop.workers.agreements:
+        if not (loop.ranks.are_several or (has_all and self._failed_at != loop.workers.agreements)):
             return False
         if batch.is_between_rounds:
             return True
@@ -280,7 +299,7 @@ class BatchCollectives:
             return True
         has_worked_in_round = self._pauses_before_work == self._num_pauses
         is_shown = not loop.script.will_put_back if loop.script.is_batchwise else not has_worked_in_round
-        return is_shown and not (self._is_repeated or loop.ranks.size)
+        return is_shown and not (self._is_repeated or loop.ranks.whole)
 
     def _exchange(self, name: str, value: Any) -> list[Any] | None:
         """Try to exchange a collective's values with all ranks, and return them; None if a rank has failed.

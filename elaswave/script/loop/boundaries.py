@@ -62,7 +62,6 @@ class BoundaryReport(NamedTuple):
     sharded_variables: Any
     has_evaluated: Any
     main_values: Any
-    needs_variable_sync: Any
     steering_finding: Any
 
 
@@ -260,7 +259,7 @@ class Boundaries:
         has_own_values = self._status.is_between_steps and not loop.status.is_recomputing
         changed_values = {} if loop.status.is_recomputing else loop.script.main_values.report()
         awaits_main = main_tasks.awaits_successor(loop)
-        needs_ranks = awaits_main or loop.ranks.sharded.size or loop.ranks.takeover.awaits_ranks
+        needs_ranks = awaits_main or loop.ranks.sharded.size
         is_hurried = loop.engine.is_repeating_step and not needs_ranks
         are_ready = not is_hurried and loop.admission.are_all_ready()
         own_report = BoundaryReport(
@@ -273,7 +272,6 @@ class Boundaries:
             sharded_variables=loop.ranks.sharded.report() if has_own_values else None,
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
             main_values=loop.status.main_id == workers.own_id and changed_values,
-            needs_variable_sync=loop.ranks.takeover.report(),
             steering_finding=loop.ranks.steering.finding,
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
@@ -288,15 +286,13 @@ class Boundaries:
             loop.admission.lacks_values = False
         if has_own_values:
             loop.ranks.sharded.review(of_all.sharded_variables)
-        if needs_sync := any(of_all.needs_variable_sync):
-            loop.ranks.takeover.sync_variables()
         loop.rechecks.is_hurried = any(of_all.is_hurried)
         if loop.rechecks.is_hurried:
             self._member.agreed_epoch = self._member.entered_epoch
         are_all_ready = all(of_all.are_new_members_ready)
         # New members skip the steps up to this inspection.
         must_inspect = any(of_all.is_inspection_due) or (are_all_ready and self._has_new_members)
-        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated) or needs_sync
+        self._had_news = must_inspect or bool(values_of_main) or any(of_all.has_evaluated)
         if self._awaits_main or not self._status.is_between_steps:
             loop.engine.wait_for_pending_step()
         if any(of_all.has_evaluated):
@@ -359,19 +355,19 @@ class Boundaries:
             ranks = ", ".join(map(str, self._missing_ranks()))
             if why_unshrinkable := loop.ranks.steering.why_unshrinkable:
                 loop.waiting.end()
-                loop.ranks.takeover.collect()
+                if loop.ranks.size:
+                    loop.ranks.snapshots.collect()
                 loop.engine.save_and_end(f"the job lacks rank {ranks}, as {review.why_over}, and {why_unshrinkable}")
             goes_on = loop.ranks.sharded.are_awaited and loop.ranks.why_unshrinkable is None
-            if (goes_on or loop.ranks.takeover.awaits_ranks) and self._workers.is_first:
+            if goes_on and self._workers.is_first:
                 worker_log.warning(SUMS_LACK.format(ranks=ranks, why=review.why_over))
-            loop.ranks.takeover.awaits_ranks = False
         loop.waiting.end()
         return False
 
     def _why_ranks_are_needed(self) -> str:
         """Return why the job must wait here for missing ranks; empty if it needn't.
 
-        A framework's survivors go on without a rank, unless the script may count on it.
+        Real ranks of an unsharded model are awaited by `Ranks.wait`.
         """
         loop = self._loop
         if not self.lacks_ranks:
@@ -380,13 +376,11 @@ class Boundaries:
             return "the script's loop needs all ranks"
         if loop.assignment.partners > 1 or loop.status.is_recomputing or self._member.step >= loop.epochs.last_step:
             return ""
-        if loop.ranks.takeover.awaits_ranks:
-            return "each rank of the script has variables of its own"
         if loop.engine.is_repeating_step:
             return ""
-        if loop.kind.driver is Driver.FRAMEWORK and self._member.step + 1 == loop.epochs.last_step:
+        if loop.kind.is_of_framework and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
-        is_steered = loop.ranks.takeover.is_on and loop.ranks.steering.why_unshrinkable
+        is_steered = loop.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable
         return "the script may sum the variables of all ranks next" if is_steered else ""
 
     @property

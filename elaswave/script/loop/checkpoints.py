@@ -95,7 +95,6 @@ def _write_state(loop: "Loop", write: Callable[[], None]) -> None:
     if loop.ranks.are_several and not loop.ranks.is_waiting:
         loop.ranks.snapshots.collect()
     loop.ranks.sharded.collect()
-    loop.ranks.takeover.collect()
     with loop.engine.whole_state():
         if loop.engine.writes_checkpoints:
             write()

@@ -352,7 +352,8 @@ class LoopEngine(Engine):
         """Write the last step, and return what its checkpoint lacks, as a clause of a message. Collective."""
         loop = self.loop
         caveat = loop.late_refusal.close_open_step() or loop.ranks.lost_changes
-        loop.ranks.is_waiting = bool(loop.ranks.size)  # so that the checkpoint has the values of the safe point
+        # So that the checkpoint has the ranks' values that were collected, and not the present ones.
+        loop.ranks.is_waiting = bool(loop.ranks.size and loop.ranks.snapshots.for_checkpoint)
         if loop.workers.is_first and self.has_whole_state and self.member.step:
             loop.late_refusal.write_checkpoint()
         with suppress(PeerLost):

@@ -93,7 +93,7 @@ class Evaluation(SharedBatches):
         try:
             with suppress(PeerLost):  # then the step is given up
                 loop.comparison.equalize_buffers("calls job.share")
-            loop.assignment.begin(self._size)
+            loop.assignment.begin(self._size, is_of_step=False)
             loop.buffers.begin()
             while not loop.status.step_is_abandoned:
                 try:

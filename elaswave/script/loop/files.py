@@ -74,7 +74,7 @@ class Files:
                 raised.append(error)
                 return [None, f"{type(error).__name__}: {error}"]
 
-        if loop.replay.is_following:
+        if loop.replay.is_following and not loop.ranks.catch_up.join_here():
             main_tasks.pass_point(f"job.on_main for {name}")
             if as_successor.is_main and loop.replay.is_at_pending:
                 as_successor.result = try_work()
@@ -91,6 +91,8 @@ class Files:
 
         def attempt() -> tuple[Any, str]:
             """Run the work on the main worker, and return its result and error text on all. Raises PeerLost."""
+            if 0 in loop.ranks.missing:
+                loop.ranks.wait()
             main_restart.before_meeting(loop, activity)
             result = [None, ""]
             if loop.is_main:
@@ -101,7 +103,7 @@ class Files:
             return rows[workers.ids.index(loop.status.main_id)]
 
         try:
-            with loop.replay.unrecorded():
+            with loop.ranks.unrecorded_wait():
                 value, why = workers.run_together(attempt)
         except PeerLost:  # the step will be offered again, and what it gets until then doesn't count
             return self._results_of_main.get(name)

@@ -36,6 +36,7 @@ class LoopKind:
         as_rank: returns for a batch's number the context in which the batch is loaded.
         loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
         batches_by_substep: each substep of a trainer that generates is a batch of its own. A run keeps this, too.
+        reads_gradients: the framework calls hooks of the script between a step's batches and its update.
     """
 
     driver: Driver = Driver.JOB_STEPS
@@ -48,11 +49,16 @@ class LoopKind:
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
     loads_by_rank: bool = False
     batches_by_substep: bool = False
+    reads_gradients: bool = False
+
+    @property
+    def is_of_framework(self) -> bool:
+        return self.driver is Driver.FRAMEWORK
 
     @property
     def ranks_in_round(self) -> int:
         """The number of batches between two calls of a framework's hooks; 0 if no framework drives the loop."""
-        return self.data_ranks if self.driver is Driver.FRAMEWORK else 0
+        return self.data_ranks if self.is_of_framework else 0
 
     def for_loader(self, loader: Any) -> "LoopKind":
         """Return the kind of a loop over a loader: this one for the adapter's loader, and else that of `job.steps`."""

@@ -81,7 +81,7 @@ class Loop:
     Attributes:
         older_batches_per_step: the batches per step of a checkpoint that doesn't name its next batch; 0 if that is
             unknown.
-        after_handover: called in the main worker's successor, when it has loaded the state in the midst of a step.
+        after_handover: called in a new worker that has loaded the state in the midst of a step.
         kind: what kind of loop runs; an adapter sets it before each of its loops.
         corrections: how that loop's rules differ from those of earlier releases.
         has_zero: the script has asked its framework for ZeRO.
@@ -134,6 +134,7 @@ class Loop:
         self.rechecks = Rechecks(self)
         self.collectives = BatchCollectives(self)
         self.ranks = Ranks(self)
+        self.workers.after_recovery = self.ranks.after_recovery
         self.replayed = ReplayedSteps(self)
         self.inspector = Inspector(self)
         self.waiting = ReplacementWait(member, lambda: self.workers.group)
@@ -439,7 +440,7 @@ class Loop:
         self.replay.pause()
         self.replay.hold_back_events()
         self.close_left_step(resumes_script=False)
-        if not self.workers.has_state and self.ranks.are_several:
+        if not self.workers.has_state:
             self.ranks.catch_up.join_here()
         if not self.workers.has_state:
             self.replay.expect_end()
@@ -539,17 +540,14 @@ class Loop:
 
     @property
     def must_check_determinism(self) -> bool:
-        """Whether the next batch is computed twice to compare its gradients, as the determinism check."""
-        is_open = not (
-            self.gradients.is_determinism_checked
-            or self.ranks.are_own
-            or self.ranks.repetitions.defers_determinism_check
-        )
-        return (
-            self.are_kernels_exact
-            and is_open
-            and (len(self.workers.ids) > 1 or self.ranks.repetitions.owes_determinism_check)
-        )
+        """Whether the next batch is computed twice to compare its gradients, as the determinism check.
+
+        While each worker computes only its own rank's batches, the check is needed only if steps run ahead.
+        """
+        runs_ahead = self.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
+        is_open = not self.gradients.is_determinism_checked and (runs_ahead or not self.ranks.are_own)
+        shares_batches = len(self.workers.ids) > 1 or (self.kind.is_of_framework and self.boundaries.lacks_ranks)
+        return is_open and shares_batches and self.are_kernels_exact
 
     @property
     def are_kernels_exact(self) -> bool:

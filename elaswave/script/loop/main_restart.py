@@ -87,7 +87,6 @@ class MainRestart:
             loop.ranks.snapshots.collect()
         elif loop.engine.computes_alone:
             loop.ranks.snapshots.for_checkpoint = {}  # of a safe point that may lie in the last epoch
-        loop.ranks.takeover.collect()
         self._restart(loop, BEHIND_LOOP if loop.status.is_ending else "")
 
     def before_meeting(self, loop: "Loop", activity: str) -> None:
@@ -99,7 +98,6 @@ class MainRestart:
             return
         may_lack_main = view.successor is not None or loop.boundaries.lacks_ranks  # the same on all
         if may_lack_main and any(loop.workers.gather(activity, self.owes_task)):
-            loop.ranks.takeover.collect()
             self._restart_sharded(loop)
 
     def while_waiting(self, loop: "Loop", review: Review) -> None:

@@ -1,5 +1,7 @@
 """What a loop does before and after each `optimizer.step()` of its script."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -46,7 +48,7 @@ class OptimizerHooks:
         for handle in self._handles:
             handle.remove()
 
-    def _before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _before_step(self, optimizer: torch.optim.Optimizer, _: object, options: dict[str, Any]) -> None:
         """Check that an optimizer is kept and used at the right place, and prepare the loop and engine for its step."""
         loop = self._loop
         loop.kept.check_optimizer(optimizer)
@@ -62,19 +64,37 @@ class OptimizerHooks:
         loop.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not loop.replay.is_on:
             loop.unused_gradients.note_update()
-            if loop.ranks.are_several:
+            if loop.ranks.are_several and not loop.kind.is_of_framework:
                 loop.ranks.snapshots.note_update()
         elif self._is_kept(optimizer):
-            loop.replayed.before_optimizer(optimizer)
-            loop.ranks.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
+            self._replay_update(optimizer)
+            if self.steps_by_closure and options.get("closure"):
+                options["closure"] = partial(self._replay_closure, optimizer, options["closure"])
         loop.engine.before_optimizer(optimizer)
+
+    def _replay_update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Keep an optimizer from changing weights in a replay; a replacement gets the survivors' updated ones."""
+        self._loop.replayed.before_optimizer(optimizer)
+        self._loop.ranks.step_copies.update(weight for group in optimizer.param_groups for weight in group["params"])
+
+    def _replay_closure(self, optimizer: torch.optim.Optimizer, closure: Callable[[], Any]) -> Any:
+        """Call an optimizer's closure in a replay, where hooks may read the gradients, and then hide those again.
+
+        A replacement may get the true weights within the closure, or join the job.
+        """
+        loop = self._loop
+        were_hidden = loop.replayed.show_gradients()
+        loss = closure()
+        if loop.replay.is_on and (were_hidden or loop.ranks.catch_up.is_past_safe_point):
+            self._replay_update(optimizer)
+        return loss
 
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Record a kept optimizer's step, and let a coming successor of the main worker get the new state."""
         loop = self._loop
         if self._was_noting_numbers and self._was_noting_numbers.pop():
             loop.replay.numbers.is_active = True
-        loop.replayed.after_optimizer()
+        loop.replayed.show_gradients()
         if self._is_kept(optimizer):
             self.last_stepped = loop.member.step + 1
             as_successor.wait_for_state(loop)

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.script.loop.batch_collectives import RoundPosition
 from elaswave.script.loop.passes import Knowledge
-from elaswave.script.loop.rank_gradients import RankGradients
-from elaswave.script.loop.repetitions import RETAINED_MAX, RetainedGradients
+from elaswave.script.loop.rank_gradients import RETAINED_MAX, RankGradients, RetainedGradients
 from elaswave.script.loop.sparse import SparseGradients
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
@@ -22,7 +21,7 @@ class PassState:
     Attributes:
         summed_rounds: the gradient is the sum over so many rounds of batches, and not their mean.
         has_handed_out: the script has got a batch in this pass.
-        retains_batches: `retained` gets the gradients of each batch, also if ranks are not real.
+        retains_batches: `retained` gets the gradients that enter the sums.
         repeated_batch: the number of the batch that the determinism check has computed twice.
         once_samples: the samples of `step.once` results that the workers have exchanged.
     """
@@ -46,15 +45,17 @@ class PassState:
         self.has_handed_out = False
         self.sparse = SparseGradients(sums.parameters)
         self.release_gradients(sums)
-        self.retains_batches = self._may_retain(sums)
 
     def _may_retain(self, sums: Sums) -> bool:
-        """Return whether to keep the gradients of each batch until the scales fit; sharded sums keep their own."""
-        loop = self._loop
-        if not (loop.ranks.repetitions.are_avoided and loop.engine.computes_alone and loop.member.is_exact):
-            return False
-        num_rounds = math.ceil(self._num_batches / len(loop.workers.ids))
-        return num_rounds * sum(parameter.numel() for parameter in sums.parameters) <= RETAINED_MAX
+        """Return whether to keep the gradients until the scales fit; sharded sums keep their own.
+
+        A whole rank has one set of them, but a rank of the Trainer or Lightning one for each of its batches.
+        """
+        ranks = self._loop.ranks
+        if not ranks.are_real or ranks.whole:
+            return ranks.are_real
+        num_elements = math.ceil(self._num_batches / ranks.size) * sum(weight.numel() for weight in sums.parameters)
+        return self._loop.member.is_exact and num_elements <= RETAINED_MAX
 
     def begin_anew(self, sums: Sums, knowledge: Mapping[RoundPosition, Knowledge] | None = None) -> None:
         """Forget all batches that were computed in this pass, so that they are computed again.
@@ -69,7 +70,6 @@ class PassState:
             loop.assignment.redistribute({})
         loop.ranks.is_pass_void = False
         self.release_gradients(sums)
-        loop.ranks.repetitions.ask_for_determinism_check()
         if loop.collectives.has_guessed:
             loop.script.undo_pass(loop.row_size)
         loop.script.repeat_pass()
@@ -79,15 +79,15 @@ class PassState:
     def add_to_sums(self, sums: Sums, weight: float, *, is_last: bool) -> None:
         """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""
         self.rank_gradients = RankGradients(sums.parameters)
-        if is_retained := self._loop.ranks.are_real or self.retains_batches:
+        if self.retains_batches:
             self.retained.add(sums, weight)
-        sums.accumulate(weight, is_last=is_last, may_overwrite=not is_retained)
+        sums.accumulate(weight, is_last=is_last, may_overwrite=not self.retains_batches)
 
     def release_gradients(self, sums: Sums) -> None:
-        """Free the gradients that are held outside of the sums, and stop retaining those of single batches."""
+        """Free the gradients that are held outside of the sums."""
         self.rank_gradients = RankGradients(sums.parameters)
         self.retained = RetainedGradients()
-        self.retains_batches = False
+        self.retains_batches = self._may_retain(sums)
 
     def gradient_group(self, sums: Sums) -> CollectiveGroup | None:
         """Return the group that transports this step's gradients, as far as that is known.

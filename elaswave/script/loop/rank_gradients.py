@@ -5,6 +5,10 @@ from collections.abc import Collection, Sequence
 import torch
 from torch import nn
 
+from elaswave.state.numerics.sums import Sums
+
+RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
+
 
 class RankGradients:
     """The float sum of one rank's gradients over its batches in a step.
@@ -59,3 +63,23 @@ class RankGradients:
             parameter = self._parameters[index]
             earlier = self._sums.pop(index)
             parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad
+
+
+class RetainedGradients:
+    """The gradients of this worker's batches, kept so that other scales need no further computation."""
+
+    def __init__(self) -> None:
+        self._batches = list[tuple[float, list[torch.Tensor | None]]]()
+
+    def add(self, sums: Sums, weight: float) -> None:
+        """Hold on to the present gradients, which enter the sums with this weight."""
+        self._batches.append((weight, [parameter.grad for parameter in sums.parameters]))
+
+    def sum_again(self, sums: Sums, num_batches: int) -> None:
+        """Begin the sums of a step with so many batches anew, and add the kept gradients."""
+        sums.begin(num_batches)
+        for number, (weight, gradients) in enumerate(self._batches, 1):
+            sums.prepare_batch()
+            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            sums.accumulate(weight, is_last=number == len(self._batches), may_overwrite=False)

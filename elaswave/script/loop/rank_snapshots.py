@@ -18,7 +18,7 @@ from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighb
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.loop.variable_samples import VariableSamples
-from elaswave.script.variables.changes import add_outermost, format_paths
+from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.own_values import Capture, RankValues, values_of
 from elaswave.state import states
 
@@ -41,10 +41,11 @@ COMPARED_IN_PART = (
 
 
 class Meeting(StrEnum):
-    """The two places in a step at which the ranks leave their variables with their neighbours."""
+    """The places in a step at which the ranks leave their variables with their neighbours."""
 
     BETWEEN_STEPS = "between steps"
     REDUCTION = "reduction"  # of a step's gradients, within the script's last backward call
+    EVALUATION = "evaluation"  # the end of one of the Trainer or Lightning
 
 
 class SafePoint(NamedTuple):
@@ -86,7 +87,6 @@ class RankSnapshots:
         results: the results of the collectives outside of batches since then; None if they were too large to be kept.
         norms: the norms that the framework's clipping has returned since then, each with its call site.
         differing: paths in which this rank and a neighbour have ever differed, except for long deleted ones.
-        differing_on_all: the outermost of those paths that both have changed, each in its own way.
         held: the neighbours' variables at the safe point, by rank.
         for_checkpoint: each rank's encoded variables: what the next checkpoint stores, or what the loaded one had.
     """
@@ -101,7 +101,6 @@ class RankSnapshots:
         self._results_bytes = 0
         self.norms: list[tuple[str, Any]] = []
         self.differing = set[str]()
-        self.differing_on_all = set[str]()
         self._deleted_paths = OrderedDict[str, None]()  # among the differing ones, the oldest first
         self.for_checkpoint: dict[int, torch.Tensor] = {}
         self.held: dict[int, RankValues] = {}
@@ -178,6 +177,10 @@ class RankSnapshots:
         large_notes = pending.ring.exchange_large_notes(self._loop.workers.group, pending.note, rows)
         self._pending = pending._replace(rows=rows, large_notes=large_notes)
 
+    def exchange_after_evaluation(self) -> None:
+        """Leave this rank's variables with its neighbours, for a later `commit`. Collective; raises PeerLost."""
+        self.receive(self._loop.workers.gather("leaves its variables", self.offer(Meeting.EVALUATION)))
+
     def _note_members(self) -> bool:
         """Choose new neighbours if the members have changed, and return whether they have this rank's committed values.
 
@@ -192,7 +195,7 @@ class RankSnapshots:
             self._samples.restart()
             self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
-        return self.has_same_members
+        return self.point is not None and self.point.serial[:-1] == members
 
     def commit_meeting(self, rows: Sequence[Row]) -> bool:
         """Receive and commit the variables that the ranks have offered in `rows`; return False if some rank could not.
@@ -213,24 +216,20 @@ class RankSnapshots:
         This updates the copies of the neighbours' variables, and clears the logged results. Call it once all ranks have
         come there and have left their values.
         """
-        if not self.commit_variables():
+        pending = self._pending
+        self._pending = None
+        if pending is None or not pending.rows:
             return
+        self._commit_variables(pending)
         self._before_update = None
         self.results = []
         self._results_bytes = 0
         self.norms = []
         self.schedules.note()
-        self.name_too_large(self._own.committed.left_out)
+        self._name_too_large(self._own.committed.left_out)
 
-    def commit_variables(self, *, compares: bool = True) -> bool:
-        """Apply the last exchange to this rank's and the neighbours' variables; return False if there was none.
-
-        With `compares`, this also learns in which of the changed paths the ranks differ.
-        """
-        pending = self._pending
-        self._pending = None
-        if pending is None or not pending.rows:
-            return False
+    def _commit_variables(self, pending: Pending) -> None:
+        """Apply an exchange to this rank's and the neighbours' variables, and learn in which paths they differ."""
         self.point = pending.point
         self._rows = pending.rows
         self._own.commit(pending.capture)
@@ -241,13 +240,11 @@ class RankSnapshots:
             samples, changes = parts_of(note)
             paths = set[str]().union(*map(held.apply, filter(None, parts_of(changes))))
             changed |= paths
-            if compares:
-                self._compare(pending.capture, held, paths)
+            self._compare(pending.capture, held, paths)
             if samples:
                 self.differing |= self._samples.differing(samples)
         self._samples.clear()
         self._forget_deleted(changed & self.differing)
-        return True
 
     def _forget_deleted(self, changed: Iterable[str]) -> None:
         """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
@@ -262,39 +259,16 @@ class RankSnapshots:
         while len(self._deleted_paths) > DELETED_PATHS_MAX:
             oldest, _ = self._deleted_paths.popitem(last=False)
             self.differing.discard(oldest)
-            self.differing_on_all.discard(oldest)
 
     def _compare(self, capture: Capture, held: RankValues, changed_there: set[str]) -> None:
         """Record where this rank and a neighbour differ, among the paths that either has changed."""
-        differing = self._own.committed.differing(held, {*capture.changes, *changed_there} - self.differing_on_all)
-        if differing:
-            self.differing |= differing
-            of_both = differing.intersection(changed_there, capture.paths)
-            add_outermost(self.differing_on_all, filter(held.records.__contains__, of_both))
-
-    def renew(self) -> None:
-        """Make this place a safe point with all variables, also if the workers' last ones differ. Collective.
-
-        Nothing is compared, as a new worker has no record of a value that has returned to its first one.
-        """
-        loop = self._loop
-        self.forget()
-        capture = self.capture(is_limited=False)
-        with loop.replay.unrecorded():
-            finish_reads(capture.pending_reads(), loop.member.mesh.read)
-        self.receive(loop.workers.gather("leaves its variables", self.offer(Meeting.BETWEEN_STEPS, capture)))
-        self.commit_variables(compares=False)
-
-    @property
-    def has_same_members(self) -> bool:
-        """Whether the last safe point was made in the present view, and by its present workers."""
-        return self.point is not None and self.point.serial[:-1] == self._present_members
+        self.differing |= self._own.committed.differing(held, {*capture.changes, *changed_there} - self.differing)
 
     @property
     def _present_members(self) -> list[int]:
         return [self._loop.member.entered_epoch, len(self._loop.workers.ids)]
 
-    def name_too_large(self, paths: Collection[str]) -> None:
+    def _name_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
         untold = sorted(filter(self._notices.claim, self._own.too_large.intersection(paths)))
         if untold and self._loop.is_main:
@@ -371,7 +345,7 @@ class RankSnapshots:
 
         A missing rank has not come here, so it gets this rank's changes of what they have always had alike.
         """
-        present = self._present_values(self.capture())
+        present = self.present_values()
         alike = {path: present.records[path] for path in self.changed_paths() - self.differing}
         held = {rank: values_of(values.encode()) for rank, values in self.held.items()}
         for values in held.values():
@@ -391,6 +365,9 @@ class RankSnapshots:
             finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
             return values_of(self._own.committed.encode(), capture.encode())
 
+    def present_values(self) -> RankValues:
+        return self._present_values(self.capture())
+
     def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
         """Return the variables of the `wanted` ranks at the safe point, as far as this worker has them.
 
@@ -406,7 +383,7 @@ class RankSnapshots:
 
     def paths_unlike(self, values: RankValues, paths: Collection[str]) -> set[str]:
         """Return those of the paths whose present value on this rank differs from that in `values`."""
-        return self._present_values(self.capture()).differing(values, paths)
+        return self.present_values().differing(values, paths)
 
     def for_replacements(self, ranks: Sequence[int]) -> dict[str, Any]:
         """Return what the replacements of these ranks need beside the state; see `RankCatchUp`. Collective."""
@@ -465,7 +442,7 @@ class RankSnapshots:
         """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective."""
         loop = self._loop
         workers = loop.workers
-        missing = loop.ranks.missing
+        missing = sorted({*range(loop.ranks.size)} - {*map(loop.ranks.rank_of, workers.ids)})
         is_step_ended = at_safe_point and self._is_beyond_step
         known = self._encoded_after_step() if is_step_ended else self._encoded()
         own_data = (

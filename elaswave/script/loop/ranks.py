@@ -4,8 +4,10 @@ Survivors that come to a place where they need a missing rank wait there for its
 `replay/rank_catch_up`. If none comes, they imitate the missing ranks, or save and end.
 """
 
+import math
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
@@ -17,19 +19,15 @@ from elaswave.core.ending import exit_status, let_leave
 from elaswave.core.waiting import poll_peers, wait_alone
 from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
-from elaswave.script.loop.batch_changes import BatchChanges
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.neighbour_notes import Row
-from elaswave.script.loop.rank_snapshots import Meeting, RankSnapshots
-from elaswave.script.loop.repetitions import Repetitions
+from elaswave.script.loop.rank_snapshots import RankSnapshots
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
 from elaswave.script.loop.step_copies import StepCopies
 from elaswave.script.loop.succession import leader
-from elaswave.script.loop.takeover import Takeover
 from elaswave.script.replay.rank_catch_up import RankCatchUp
-from elaswave.script.variables.own_values import Capture
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -38,11 +36,17 @@ if TYPE_CHECKING:
 ADMISSION_S = 0.5
 DIVIDED = "a collective needs its part of an evaluation"
 UNLOGGED = "the results of the last collectives were too large to be kept for a replacement"
+FURTHER_PASS = "a replacement can't join an optimizer that has called its closure before in this step"
+OTHER_WEIGHTS = "hooks have changed the weights in this step, which a replacement would do once more"
 LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
 IMITATED = (
     "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
-    "lack their batches, and evaluations see all batches; see docs/shrinking.md"
+    "lack their batches{evaluations}; see docs/shrinking.md"
 )
+
+
+class _RankMissing(BaseException):
+    """Ends an evaluation that has lost a rank; no handler of the script may take it for an error."""
 
 
 class Mode(NamedTuple):
@@ -62,7 +66,7 @@ class Ranks:
     """Maps the script's ranks to workers, and makes the survivors wait for a missing rank or give it up.
 
     Attributes:
-        size: `LoopKind.data_ranks` in an unsharded loop over a prepared loader; 0 in any other loop.
+        size: `LoopKind.data_ranks` in an unsharded loop of a framework's script; 0 in any other loop.
         why_unshrinkable: why the script's loop can't compute the batches of other ranks; None if it can.
         has_evaluated: the ranks have each evaluated their share since the last step began.
         owes_checkpoint: a checkpoint was due while a rank was missing.
@@ -76,9 +80,6 @@ class Ranks:
         self.snapshots = RankSnapshots(loop)
         self.catch_up = RankCatchUp(loop)
         self.sharded = ShardedRanks(loop)
-        self.takeover = Takeover(loop)
-        self.batch_changes = BatchChanges(loop)
-        self.repetitions = Repetitions(loop)
         self.steering = Steering(loop)
         self.step_copies = StepCopies(loop)
         self.size = 0
@@ -92,6 +93,7 @@ class Ranks:
         self.lost_changes = ""
         self._stands_in = False  # this worker does the main worker's tasks, as the replacement is late
         self._has_left_task = False  # this worker has skipped such a task, counting on the replacement
+        self._is_evaluating = False
 
     # -- who is there ------------------------------------------------------------------------------------------
 
@@ -106,6 +108,14 @@ class Ranks:
         return self.are_real and self.size > 1
 
     @property
+    def whole(self) -> int:
+        """The `size` if a rank's batches of a step stay together, and add up their gradients as floats; otherwise 0.
+
+        That is so in a script's own loop. The Trainer and Lightning sum each batch exactly, whoever computes it.
+        """
+        return 0 if self._loop.kind.is_of_framework else self.size
+
+    @property
     def are_own(self) -> bool:
         """Whether each worker computes the batches of its own rank, also of a sharded model, and repeats none."""
         return self.are_real or self.sharded.are_complete
@@ -117,12 +127,10 @@ class Ranks:
 
     @property
     def turn_after_main(self) -> int:
-        """The place of this worker in the order in which the workers get batches.
+        """The place of this worker among the present ones, in the order in which they get batches.
 
         The main worker is first, so it prints losses of the same batches.
         """
-        if self.are_real:
-            return self.own
         workers = self._loop.workers
         return (workers.ids.index(workers.own_id) - workers.ids.index(self._loop.status.main_id)) % len(workers.ids)
 
@@ -131,7 +139,7 @@ class Ranks:
         if self.sharded.size:
             return self._loop.workers.ids.index(worker_id)
         view = self._loop.member.view
-        return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 or self.takeover.is_on else 0
+        return self._swapped((view and view.rank_of(worker_id)) or 0) if self.size > 1 else 0
 
     def _swapped(self, rank: int) -> int:
         """Convert a rank of the view to the script's rank, or back.
@@ -208,14 +216,12 @@ class Ranks:
 
     def begin_loop(self, kind: LoopKind) -> None:
         """Prepare for a loop of this kind, and track the variables of its ranks."""
-        has_ranks = kind.driver is Driver.PREPARED_LOADER
+        has_ranks = kind.driver is Driver.PREPARED_LOADER or (kind.is_of_framework and kind.world_size > 1)
         self.size = size = kind.data_ranks if has_ranks and self._loop.engine.computes_alone else 0
         self.sharded.begin_loop(has_ranks=has_ranks)
         self._check_synchronized_norms()
         if size > 1 or self.sharded.size:
             self.snapshots.begin_loop()
-        elif self.takeover.is_on:
-            self._loop.script.own_values.begin()
         if not size:
             self._switch(None)
 
@@ -229,7 +235,7 @@ class Ranks:
         if name is None:
             return
         refusal = NotElastic("model", name, "is a SyncBatchNorm, which needs all workers at once", "use BatchNorm")
-        if not self.size:
+        if not self.whole:
             raise refusal
         self.why_unshrinkable = self.why_unshrinkable or refusal
 
@@ -269,12 +275,13 @@ class Ranks:
 
     def state(self) -> list[Any]:
         """Return what a new worker must know about the ranks, for its `load`."""
-        flags = self._loop.collectives.state(), self.has_evaluated, self.owes_checkpoint
+        loop = self._loop
+        flags = loop.collectives.state(), loop.status.num_evaluations, self.has_evaluated, self.owes_checkpoint
         return [*self.mode, *flags, self.snapshots.for_checkpoint]
 
     def load(self, state: Sequence[Any]) -> None:
         version, main_rank, *flags, self.snapshots.for_checkpoint = state
-        of_collectives, self.has_evaluated, self.owes_checkpoint = flags
+        of_collectives, self._loop.status.num_evaluations, self.has_evaluated, self.owes_checkpoint = flags
         self._loop.collectives.load(of_collectives)
         self.mode = Mode(version, main_rank)
 
@@ -299,25 +306,61 @@ class Ranks:
         self.has_evaluated = True
         self.catch_up.before_evaluation()
 
-    # -- the safe point of a reduction -------------------------------------------------------------------------
+    def logged_norm(self, call_site: str, computed: Any) -> Any:
+        """Log a `computed` norm of the gradients, and return it; a replacement gets the survivors' from that log."""
+        if self.catch_up.is_past_safe_point:
+            return self.catch_up.take_norm(call_site, computed)
+        if self.are_several and not self._loop.replay.is_on:
+            self.snapshots.note_norm(call_site, computed)
+        return computed
 
-    def capture_for_reduction(self) -> Capture | None:
-        """Capture this rank's variables after its batches; None unless they are sent with the reports of the pass."""
-        return self.snapshots.capture() if self.are_several or self.takeover.tracks_step else None
+    # -- places that need all ranks ----------------------------------------------------------------------------
 
-    def offer_in_reduction(self, capture: Capture) -> Row:
-        """Return this rank's captured variables as an entry for the pass's reports, once they are on the host."""
-        return self.snapshots.offer(Meeting.REDUCTION, capture) if self.size else self.takeover.offer(capture)
+    def evaluate(self, work: Callable[[], Any]) -> Any:
+        """Run a framework's evaluation, and return its result. Its end is a safe point.
 
-    def commit_reduction(self, step: int) -> None:
-        """Commit the variables of a pass on which all workers have agreed."""
-        self.is_pass_void = False
-        if self.size:
-            self.snapshots.commit()
-        elif self.takeover.tracks_step:
-            self.takeover.end_pass(step)
+        If a rank fails in it, the others put the script's variables back, wait at its start, and all begin again.
+        """
+        loop = self._loop
+        workers = loop.workers
+        num_before = loop.status.num_evaluations
+        while True:
+            self.wait()
+            if not self.are_several:
+                return work()
+            loop.script.snapshot_before_step()
+            result = None
+            agreements_before_end = math.inf
+            try:
+                self._is_evaluating = True
+                result = work()
+                agreements_before_end = workers.agreements
+                workers.run_together(self.snapshots.exchange_after_evaluation)
+            except _RankMissing:
+                pass  # it counts all the same if another worker has got past its end
+            finally:
+                self._is_evaluating = False
+            counts = workers.agreements > agreements_before_end
+            loop.script.end_step(is_offered_again=not counts)
+            if counts:
+                self.snapshots.commit()
+                return result
+            loop.status.num_evaluations = num_before
 
-    # -- collectives -------------------------------------------------------------------------------------------
+    def after_recovery(self) -> None:
+        """Leave the present `evaluate`, if the recovery has found a rank missing."""
+        if self._is_evaluating and self.missing:
+            self._is_evaluating = False
+            raise _RankMissing
+
+    @contextmanager
+    def unrecorded_wait(self) -> Iterator[None]:
+        """Keep a context with a `wait` out of the journal, which only learns if ranks are given up there."""
+        were_real = self.are_several
+        with self._loop.replay.unrecorded():
+            yield
+        if were_real and not self.are_real:
+            self._loop.replay.record(ReplayKind.SHRINKING)
 
     def meet(self, work: Callable[[], Any]) -> Any:
         """Run a collective outside of batches with all ranks, and return its result; None if some were given up.
@@ -379,12 +422,13 @@ class Ranks:
         if not self.missing:
             return
         loop = self._loop
+        obstacle = self._why_unreachable()
         self.is_waiting = True
         try:
             with loop.replay.unrecorded():
                 while self.missing:
                     try:
-                        self._wait_one_round(is_in_collective=is_in_collective)
+                        self._wait_one_round(obstacle, is_in_collective=is_in_collective)
                     except PeerLost:
                         loop.workers.recover()
         finally:
@@ -392,6 +436,21 @@ class Ranks:
             self._stands_in = False
             self._has_left_task = False
             loop.waiting.end()
+
+    def _why_unreachable(self) -> str:
+        """Return why a replacement can't come to the place of this worker; empty if it can."""
+        loop = self._loop
+        step = loop.present_step
+        if self.snapshots.results is None:
+            return UNLOGGED
+        if not (loop.kind.is_of_framework and loop.status.is_computing and step is not None):
+            return ""
+        if step.passes > 1:
+            return FURTHER_PASS
+        has_hooks = step._round_hooks is not None and step._round_hooks.has_hooks
+        return (
+            OTHER_WEIGHTS if has_hooks and loop.status.weights_digest not in ("", f"{loop.kept.digest():016x}") else ""
+        )
 
     def wait_for_main(self) -> None:
         """Make the leading survivor wait until rank 0's replacement is in the view, or else stand in for it.
@@ -422,13 +481,16 @@ class Ranks:
             leader.invite(loop)
         poll_peers(loop.member)
 
-    def _wait_one_round(self, *, is_in_collective: bool) -> None:
-        """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll."""
+    def _wait_one_round(self, obstacle: str, *, is_in_collective: bool) -> None:
+        """Do one round of the wait for missing ranks: give them up, enter a new view, meet replacements, or poll.
+
+        `obstacle` is the result of `_why_unreachable`.
+        """
         loop = self._loop
         member = loop.member
         ranks = f"rank {', '.join(map(str, self.missing))}"
         review = loop.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
-        if why := review.why_over or (UNLOGGED if self.snapshots.results is None else ""):
+        if why := review.why_over or max(loop.workers.gather("waits for ranks", obstacle)):
             self._give_up(ranks, why, is_stopped=review.is_stopped, is_in_collective=is_in_collective)
         elif (view := member.views.at_boundary(review.newest_epoch)) is not None:
             loop.workers.recover(view.reason, view)
@@ -451,20 +513,27 @@ class Ranks:
         why_unshrinkable = str(self.why_unshrinkable or "") if loop.status.is_computing else ""
         if loop.status.is_computing or not (is_stopped or loop.status.is_ending):
             why_unshrinkable = why_unshrinkable or self.steering.finding
-        reasons_to_end = loop.workers.gather(
-            "gives up ranks", DIVIDED if is_in_collective and self.has_evaluated else why_unshrinkable
-        )
+        if is_in_collective and self.has_evaluated:
+            why_unshrinkable = DIVIDED
+        is_own_loop = not loop.kind.is_of_framework
+        # A framework's counters are those of a step's end only between steps, and in a pass.
+        can_end = is_own_loop or loop.status.is_computing or loop.status.is_between_steps
+        reasons_to_end = loop.workers.gather("gives up ranks", why_unshrinkable if can_end else "")
         self.snapshots.collect(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        if is_stopped and loop.status.is_computing and (any(reasons_to_end) or loop.collectives.are_called):
+        needs_all = any(reasons_to_end) or (is_own_loop and loop.collectives.are_called)
+        if is_stopped and loop.status.is_computing and needs_all:
             self._stop()
         if any(reasons_to_end):
             self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, reasons_to_end))}")
+        if not (is_own_loop or loop.status.is_between_steps):  # the step goes on, and a checkpoint would be of its end
+            self.snapshots.for_checkpoint = {}
         self._why_imitated = lacking
         if loop.workers.is_first and not is_stopped and not (loop.status.is_ending or self.why_unshrinkable):
-            worker_log.warning(IMITATED.format(ranks=ranks, why=why))
+            evaluations = ", and evaluations see all batches" if is_own_loop else ""
+            worker_log.warning(IMITATED.format(ranks=ranks, why=why, evaluations=evaluations))
         self._switch(None)
 
     def _stop(self) -> NoReturn:

@@ -17,6 +17,7 @@ from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check, checks_of_newcomers, is_drawn
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, unchecked
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests, combine
@@ -111,7 +112,7 @@ class Rechecks:
         if (of_newcomers := self._checks_of_newcomers(step, num_batches)) is not None:
             return of_newcomers
         # Only the first batch of a rank has gradients of its own, and depends on no hook between batches.
-        if not (size := ranks.size or min(self._loop.kind.ranks_in_round, self._num_teams)):
+        if not (size := ranks.whole or min(self._loop.kind.ranks_in_round, self._num_teams)):
             return checks
         return replace(checks, batches=tuple(number and number % size for number in checks.batches))
 
@@ -123,7 +124,8 @@ class Rechecks:
         loop = self._loop
         docket = self.referee.docket
         chance = chance_of_check(self.referee.share, num_batches, self._num_teams)
-        if step in docket.forced_steps or is_drawn(loop.cursor.seed, step, chance) or loop.ranks.are_real:
+        has_whole_ranks = loop.ranks.are_real and loop.ranks.whole
+        if step in docket.forced_steps or is_drawn(loop.cursor.seed, step, chance) or has_whole_ranks:
             return None
         if not (loop.engine.computes_alone or self.can_be_served()):
             return None
@@ -131,7 +133,7 @@ class Rechecks:
         first = ids.index(loop.workers.own_id) - loop.assignment.turn
         newcomers = docket.newcomers_in(step)
         new_turns = {(index - first) % len(ids) for index, worker_id in enumerate(ids) if worker_id in newcomers}
-        num_owners = min(len(ids), num_batches, loop.ranks.size or loop.kind.ranks_in_round or num_batches)
+        num_owners = min(len(ids), num_batches, loop.ranks.whole or loop.kind.ranks_in_round or num_batches)
         if new_turns >= {*range(num_owners)} or (len(new_turns) > 1 and not loop.engine.computes_alone):
             return None
         return checks_of_newcomers(new_turns, num_owners, len(ids))
@@ -140,13 +142,17 @@ class Rechecks:
     def _may_repeat_batches(self) -> bool:
         """Whether batches may be computed again for a check.
 
-        While a framework's script has all ranks, they may only on request. They never may if the batches of the
-        script's own loop call collectives.
+        While a framework's script has all ranks, they may only on request. The Trainer and Lightning also check new
+        workers, and scripts that import their adapter. They never may if the batches of the script's own loop call
+        collectives.
         """
         loop = self._loop
         ranks = loop.ranks
-        if ranks.repetitions.are_avoided or (loop.collectives.are_called and loop.script.is_batchwise):
+        if loop.collectives.are_called and loop.script.is_batchwise:
             return False
+        if loop.kind.is_of_framework:
+            is_wanted = self.referee.is_asked_for or self.referee.docket.newcomers_in(loop.member.step + 1)
+            return bool(is_wanted) or not (ranks.are_own and this_worker.is_unedited)
         return not ranks.are_own or (
             self.referee.is_asked_for and loop.member.has_committed_step and not ranks.why_unshrinkable
         )

@@ -16,7 +16,7 @@ from elaswave.run.events import StepPart
 from elaswave.script.loop.batch_collectives import have_all_results
 from elaswave.script.loop.buffers import FirstBatch
 from elaswave.script.loop.pass_state import PassState
-from elaswave.script.loop.repetitions import RESCALED
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.shared_batches import BatchTotals, batch_totals, exchange_collected, pending_logs
 from elaswave.state import states
 from elaswave.state.numerics.audit import SumDigests
@@ -27,6 +27,10 @@ if TYPE_CHECKING:
     from elaswave.script.loop.step import Step
 
 STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
+RESCALED = (
+    "the loop's body runs again for step {step}, as the gradients are too large or too small for the scales of their "
+    "exact sums. What it counts is undone, but what it prints appears twice; see docs/limits.md"
+)
 Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
 
 
@@ -74,7 +78,9 @@ class Reduction:
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
-        loop.ranks.commit_reduction(self._step.number)
+        loop.ranks.is_pass_void = False
+        if loop.ranks.size:
+            loop.ranks.snapshots.commit()
         sums.set_gradients(summaries["touched"], largest)
         self._pass.sparse.make_sparse(used_rows)
         self._step.has_finite_gradients = math.inf not in largest
@@ -90,7 +96,7 @@ class Reduction:
         loop = self._loop
         overlaps = loop.engine.computes_alone
         overlapped_divisor = sums.overlap_remaining(self._pass.gradient_group(sums)) if overlaps else None
-        capture = loop.ranks.capture_for_reduction()
+        capture = loop.ranks.snapshots.capture() if loop.ranks.are_several else None
         pending_reads = [
             *(capture.pending_reads() if capture else ()),
             *pending_logs(loop.assignment.done),
@@ -115,7 +121,7 @@ class Reduction:
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
             "collectives": loop.collectives.report(),
-            "variables": capture and loop.ranks.offer_in_reduction(capture),
+            "variables": capture and loop.ranks.snapshots.offer(Meeting.REDUCTION, capture),
             "side": [side_report.make() for side_report in side_reports],
         }
         loop.member.reach(StepPart.REDUCE)
@@ -190,11 +196,10 @@ class Reduction:
         if loop.workers.agree():
             if not is_stale:
                 sums.rescale(largest)
-            are_retained = loop.ranks.are_real or (self._pass.retains_batches and loop.ranks.repetitions.are_avoided)
-            if are_retained and not is_stale:
+            if self._pass.retains_batches and not is_stale:
                 self._pass.retained.sum_again(sums, len(self._step.batches))
             elif not loop.gradients.sum_again():
-                if loop.ranks.sharded.are_complete or (loop.ranks.repetitions.are_avoided and not is_stale):
+                if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
                     loop.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
                 self._pass.begin_anew(sums)
         return True
@@ -255,10 +260,7 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
     ]
     if this_worker.is_unedited:
         side_reports.append(SideReport(loop.kernels.report, loop.kernels.learn))
-    if loop.ranks.takeover.is_on:
-        side_reports.append(SideReport(loop.ranks.batch_changes.report, loop.ranks.batch_changes.learn))
-        side_reports.append(SideReport(loop.ranks.repetitions.report, loop.ranks.repetitions.learn))
-    if loop.ranks.size > 1:
+    if loop.ranks.whole > 1:
         side_reports.append(SideReport(lambda: loop.ranks.step_copies.are_wanted, loop.ranks.step_copies.learn))
     if stream := loop.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))

@@ -51,14 +51,12 @@ class RoundHooks:
         self._loop = loop
         self._step = step
         self._opens_rounds = opens_rounds
-        self._has_hooks = has_hooks
+        self.has_hooks = has_hooks
         self._shows_gradients = shows_gradients
         self._is_round_open = not opens_rounds
         self._size = loop.kind.ranks_in_round
         self._last_round = math.ceil(len(step.batches) / self._size) - 1
         self._timeline = Timeline()
-        # A single round has no late batches. Rare snapshots are enough to tell the hooks' changes from the batches'.
-        self._is_recorded = self._last_round > 0 or step.number.bit_count() == 1
         self._gradients = dict[torch.Tensor, torch.Tensor]()  # of this worker's batches so far, by parameter
 
     @property
@@ -72,7 +70,7 @@ class RoundHooks:
         if not self._lacks_first_batch:
             return False
         first = loop.assignment.first_left if loop.engine.computes_alone else 0
-        return first is None or (self._has_hooks and self._round_for(first, is_last=False) > 0)
+        return first is None or (self.has_hooks and self._round_for(first, is_last=False) > 0)
 
     def before(self, number: int, *, is_last: bool) -> Iterator[Any]:
         """Yield `END_OF_ROUND` for each round that has to end before a batch, which may be this worker's last."""
@@ -111,19 +109,15 @@ class RoundHooks:
             yield from self._open_empty_round()
             number = self._own_number_in(timeline.round + 1)
             before = None
-            if self._has_hooks:
-                loop.ranks.batch_changes.before_hooks()
+            if self.has_hooks:
                 loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
                 before = loop.script.snapshot_before_hooks()
             with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
                 yield END_OF_ROUND
-            if self._has_hooks:
+            if self.has_hooks:
                 loop.buffers.adopt_changes()
             timeline.add_round(before)
             self._is_round_open = not self._opens_rounds
-        if self._is_recorded:
-            loop.ranks.repetitions.last_paths_of_hooks = timeline.paths
-        loop.ranks.batch_changes.paths_of_hooks = loop.ranks.repetitions.last_paths_of_hooks
         if timeline.round == self._last_round and not self._opens_rounds:
             self._gradients.clear()
 
@@ -158,7 +152,7 @@ class RoundHooks:
         generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
         with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
-            before = loop.script.snapshot_before_hooks() if self._is_recorded else None
+            before = loop.script.snapshot_before_hooks() if self._last_round else None  # one round has no late batch
             yield
             timeline.amend_round(before)
         loop.buffers.adopt_changes()

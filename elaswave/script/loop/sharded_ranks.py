@@ -1,4 +1,4 @@
-"""The ranks of a script's own loop over a sharded model keep their variables, as `Ranks` do with an unsharded one.
+"""The ranks of a framework's script with a sharded model keep their variables, as `Ranks` do with an unsharded one.
 
 No replacement can compute alone there. So the safe point always lies between two steps: a failure undoes the step, the
 survivors wait before it, and once all ranks are back, each worker takes the variables of the rank that it is now.
@@ -65,7 +65,7 @@ class ShardedRanks:
         self.feeding_ids: Collection[int] = ()
         self.interruption: Interruption | None = None
         self.is_script_ahead = False
-        self._has_ranks = False  # the present or last loop is over a prepared loader
+        self._has_ranks = False  # the present or last loop is a framework's, or over a prepared loader
         self._point: Point | None = None
         self._boundary: StepBoundary | None = None  # where the job was at `_point`
         self._arriving: StepBoundary | None = None  # where the next safe point lies, provided that its step counts
@@ -108,7 +108,9 @@ class ShardedRanks:
 
     def capture_behind(self, step: "Step") -> None:
         """Capture the variables after a step's code, if the job has all ranks and the script is still in its loop."""
-        is_safe_point = self.are_complete and not self._loop.status.is_behind_loop
+        status = self._loop.status
+        # A recomputed step leaves the variables of its first run, which are the safe point already.
+        is_safe_point = self.are_complete and not (status.is_behind_loop or status.is_recomputing)
         self._behind_step = (step, self._loop.ranks.snapshots.capture()) if is_safe_point else None
 
     @property

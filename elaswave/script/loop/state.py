@@ -11,7 +11,7 @@ from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
-from elaswave.script.legacy import corrections, past_faults
+from elaswave.script.legacy import corrections, older_checkpoints, past_faults
 from elaswave.script.legacy.past_faults import Trait
 from elaswave.script.loop.kind import Driver
 from elaswave.script.variables.changes import format_paths, without_paths
@@ -77,7 +77,7 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
     """
     loop.gradients.adopt_marks(saved)
     loop.kernels.adopt_marks(saved)
-    loop.collectives.were_imitated = corrections.had_imitated_collectives(saved, has_real_ranks=bool(loop.ranks.size))
+    loop.collectives.were_imitated = corrections.had_imitated_collectives(saved, has_real_ranks=bool(loop.ranks.whole))
     loop.move_to(
         loop.member.step,
         first_corrected_epoch=corrections.first_corrected_epoch(saved),
@@ -134,7 +134,6 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
     """Return the checkpoint's entries about the script: its journal, its variables, and those of each rank."""
     ranks = loop.ranks
     values = loop.script.stored()
-    has_each_rank = ranks.snapshots.for_checkpoint or ranks.takeover.is_on
     is_ahead = ranks.sharded.is_script_ahead
     if (ranks.is_waiting or is_ahead) and values is not None:  # the script has gone beyond the safe point
         of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}
@@ -144,10 +143,9 @@ def _whole_script_state(loop: "Loop") -> dict[str, Any]:
         "causes": dict(loop.inspector.causes),
         "values": values,
         "ranks": [ranks.size or ranks.sharded.size, ranks.snapshots.for_checkpoint],
-        "of_first_rank": [] if has_each_rank else sorted(ranks.snapshots.differing),
+        "of_first_rank": [] if ranks.snapshots.for_checkpoint else sorted(ranks.snapshots.differing),
         "of_main": loop.script.main_values.state() if successor.setup.has_skipped else {},
         "written": write_sandbox.file_history.written_paths(),
-        "framework_ranks": ranks.takeover.stored(),
     }
 
 
@@ -188,8 +186,9 @@ def restore_script_state(loop: "Loop") -> None:
         loop.ranks.follow_journal(None)  # the others have still to get the state
     if (paths := inherited.get("of_first_rank")) and loop.is_main:
         worker_log.warning(f"the checkpoint has only one rank's {format_paths(paths)}, so every rank goes on with that")
-    loop.ranks.takeover.load(inherited.get("framework_ranks"))
     size, of_ranks = inherited.get("ranks") or (0, {})
+    if older := inherited.get("framework_ranks"):
+        size, of_ranks = loop.kind.world_size, older_checkpoints.variables_by_rank(*older)
     if of_ranks and size in (loop.ranks.size, loop.ranks.sharded.size):
         loop.ranks.snapshots.for_checkpoint = _by_view_rank(loop, of_ranks) if size == loop.ranks.size else of_ranks
         if size == loop.ranks.size or loop.ranks.sharded.are_complete:  # otherwise when the missing ranks have come

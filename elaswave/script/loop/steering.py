@@ -114,8 +114,7 @@ class Steering:
             self._behind_training = site
             return ""
         self.finding = self.finding or str(site)
-        cannot_wait = loop.ranks.takeover.is_on and loop.boundaries.is_replacement_coming
-        if loop.boundaries.lacks_ranks and not cannot_wait:
+        if loop.boundaries.lacks_ranks:
             raise self._refusal(site)
         return WEIGHTS_MAY_DIFFER.format(steers=site)
 
@@ -143,7 +142,7 @@ class Steering:
         loop = self._loop
         if loop.is_in_step or frame is None:
             return True
-        if not (loop.ranks.size or loop.ranks.sharded.size):
+        if loop.kind.is_of_framework or not (loop.ranks.size or loop.ranks.sharded.size):
             return loop.member.step < loop.epochs.last_step and not loop.status.is_left
         for caller in stack_from(frame):
             if (scope := scope_of(caller.f_code)) is not None and scope.loops_around(caller.f_lineno):

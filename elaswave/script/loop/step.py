@@ -9,6 +9,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.errors import PeerLost
 from elaswave.launch.worker import successor
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.reports import concatenation
 from elaswave.run.events import StepPart
 from elaswave.script.data.epochs import BatchPosition
@@ -25,6 +26,10 @@ from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
+CHECKS_DETERMINISM = (
+    "the model is sharded on accelerators, so a few batches are computed twice, to check that steps can be repeated. "
+    "What they count is undone, but what they print appears twice; see docs/parity.md#batches-that-are-computed-twice"
+)
 Watcher = AbstractContextManager[Any] | None  # sees the operations of a batch
 
 
@@ -138,7 +143,7 @@ class Step(SharedBatches):
         loop = self._loop
         if loop.collectives.has_called and loop.collectives.is_in_filler:
             return 0.0
-        size = loop.ranks.size
+        size = loop.ranks.whole
         if not (size and loop.status.is_computing and loop.assignment.counts) or loop.replay.is_on:
             return 1.0
         if loop.assignment.current % size + size >= len(self.batches):  # the rank has only one batch in this step
@@ -159,7 +164,7 @@ class Step(SharedBatches):
             if loop.replay.has_replayed:
                 loop.replay.repeat_code()  # it may have created files until now
         loop.before_update()
-        if loop.replay.is_on:
+        if loop.replay.is_on and not self._join_in_pass():
             assert caller is not None  # an explicit state has no replay
             yield from loop.replayed.batches(self, caller)
             return
@@ -186,8 +191,22 @@ class Step(SharedBatches):
         loop.once.learn(self._pass.once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
+        if loop.kind.reads_gradients:
+            loop.ranks.step_copies.after_backward()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
         loop.replay.resume()
+
+    def _join_in_pass(self) -> bool:
+        """Join the job if its workers wait for this replacement in the pass, and return whether it has joined.
+
+        A framework runs hooks between the start of a step and its batches, so a replacement joins only behind these.
+        """
+        loop = self._loop
+        if not (loop.kind.is_of_framework and loop.ranks.catch_up.join_here()):
+            return False
+        if loop.batches.stream:
+            loop.batches.stream.begin_step((self.epoch, self.batches[0]), keeps_last=False)
+        return True
 
     def _any_batch(self) -> Iterator[Any]:
         """Yield the first batch, without effect, in a step that will be offered again.
@@ -210,8 +229,8 @@ class Step(SharedBatches):
         self.passes += 1
         self.whole = False
         loop.script.begin_pass(loop.row_size)
-        loop.ranks.batch_changes.begin_pass()
-        loop.ranks.repetitions.begin_pass(self.number)
+        if this_worker.is_unedited and loop.ranks.are_own and loop.must_check_determinism:
+            loop.hints.tell_any_script("determinism check", CHECKS_DETERMINISM)
         loop.assignment.begin(len(self.batches))
         loop.buffers.begin()
         loop.comparison.begin()
@@ -227,11 +246,13 @@ class Step(SharedBatches):
                 self._loop.engine.before_batches()
                 self._fill_last_round()
                 self._exchange_counts()
-                yield from self._compute_batches_of_others()
-                if self._round_hooks and self._round_hooks.needs_stand_in:
-                    yield from self._compute_stand_in()
-                yield from self._compute_own_batches(sums)
-                yield from self._round_hooks.remaining() if self._round_hooks else ()
+                if not self._loop.ranks.is_pass_void:
+                    yield from self._compute_batches_of_others()
+                    if self._round_hooks and self._round_hooks.needs_stand_in:
+                        yield from self._compute_stand_in()
+                    yield from self._compute_own_batches(sums)
+                if self._round_hooks and not self._loop.ranks.is_pass_void:
+                    yield from self._round_hooks.remaining()
                 self._loop.ranks.wait()
                 if self._loop.ranks.is_pass_void:
                     self._pass.begin_anew(sums)
@@ -257,6 +278,9 @@ class Step(SharedBatches):
             self._loaded[number] = self._load(number)
         self._counts |= {number: self._count_of(self._loaded[number]) for number in own_numbers}
         own_counts = [[number, self._counts[number]] for number in {*own_numbers, *loop.assignment.done}]
+        if loop.ranks.are_several:
+            self._counts.update(loop.collectives.gather_counts(own_counts))
+            return
         activity = f"begins the batches of step {self.number}"
         self._counts.update(loop.workers.exchange(activity, counts=concatenation(own_counts)).summaries["counts"])
 
@@ -271,14 +295,14 @@ class Step(SharedBatches):
                 return
             number = loop.assignment.current
             yield from self._round_hooks.before(number, is_last=is_last) if self._round_hooks else ()
-            loop.ranks.batch_changes.before_batch()
             sums.prepare_batch()
             batch = self._load(number)
-            is_hidden = loop.script.hides(number) or loop.ranks.takeover.is_batch_counted_already
+            # A worker of a sharded model repeats its last batch while others compute that of a missing rank.
+            is_padding = loop.kind.is_of_framework and not loop.assignment.is_own and number in loop.assignment.done
+            is_hidden = loop.script.hides(number) or is_padding
             is_computed_twice = loop.must_check_determinism and not self._pass.rank_gradients.has_begun
-            hides_both = (
-                is_computed_twice and is_hidden and bool(loop.ranks.size)
-            )  # the script has seen it as a real rank
+            # The script has seen such a batch as a real rank.
+            hides_both = is_computed_twice and is_hidden and bool(loop.ranks.size)
             if hides_both:
                 loop.script.snapshot_before_batch()
             if is_computed_twice:
@@ -314,7 +338,7 @@ class Step(SharedBatches):
         of_rank.put_back()
         if self._round_hooks:
             self._round_hooks.add_gradients()
-        if ranks.size and number + ranks.size < len(self.batches):
+        if ranks.whole and number + ranks.whole < len(self.batches):
             of_rank.set_aside()
             return
         self._pass.add_to_sums(sums, self._weight_of_gradients(), is_last=is_last)
@@ -330,7 +354,8 @@ class Step(SharedBatches):
         """Add filler batches, which count as nothing, so that every rank comes to the collectives of the last round."""
         loop = self._loop
         size = loop.ranks.size or loop.ranks.sharded.size // loop.assignment.partners
-        loop.assignment.fill_last_round(size if loop.ranks.are_own and size > 1 else loop.collectives.round_size)
+        always_fills = loop.ranks.are_own and size > 1 and not loop.kind.is_of_framework
+        loop.assignment.fill_last_round(size if always_fills else loop.collectives.round_size)
 
     def _load_filler(self, number: int) -> Any:
         """Load a batch that only fills the last round. As under torchrun, it is an early batch of the epoch.

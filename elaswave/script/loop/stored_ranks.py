@@ -64,7 +64,8 @@ class StoredRanks:
         if paths := set[str].intersection(*({*(report or ())} for report in reports)):
             ranks = self._loop.ranks
             refusal = NotElastic("the attribute", min(paths), *STORED_RANK)
-            if this_worker.is_unedited and this_worker.may_fall_back and not (ranks.size or ranks.sharded.size):
+            keeps_ranks = (ranks.size or ranks.sharded.size) and not self._loop.kind.is_of_framework
+            if this_worker.is_unedited and this_worker.may_fall_back and not keeps_ranks:
                 raise refusal
             if self._loop.workers.is_first:
                 worker_log.warning(str(refusal))

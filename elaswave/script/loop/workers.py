@@ -20,6 +20,7 @@ from elaswave.core.restart import Restart
 from elaswave.errors import Differs, LaunchError, PeerLost
 from elaswave.links.group import Group
 from elaswave.links.reports import Reports, Summary, TopicsDiffer, exchange
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
 Result = TypeVar("Result")
 
@@ -53,6 +54,7 @@ class ActiveWorkers:
 
     def __init__(self, member: Member, known: KnownWorkers, abandon_step: Callable[[], bool]) -> None:
         self._member = member
+        self.after_recovery: Callable[[], None] = lambda: None
         self._abandon_step = abandon_step
         self.ids = known.ids
         self.has_state = self.own_id in known.ids
@@ -190,7 +192,9 @@ class ActiveWorkers:
         """
         if cause == LOST and not within_step and self._abandon_step():
             raise PeerLost(self._member.newest_epoch())  # unwinds to the script's call into the job
-        recover(self._member, cause, target)
+        with restoring(GLOBAL_GENERATORS):  # a failure must not change what the script draws next
+            recover(self._member, cause, target)
+        self.after_recovery()
 
 
 def _remedy_for(activities: Iterable[str]) -> str:

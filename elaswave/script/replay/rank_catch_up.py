@@ -4,11 +4,15 @@ It replays the script up to the safe point, see `loop/rank_snapshots`. There it 
 variables, and runs the script for real from then on. Where the others wait, it joins, and gets the state again, as it
 may have repeated changes that they had made before. If they wait within a pass, it joins before that pass, and takes
 the results of their collectives from their log.
+
+The Trainer and Lightning have a state of their own, such as counters. A replacement goes on with what its replay has
+made of that, as the survivors' is of a later place, and gets theirs when it joins.
 """
 
 import sys
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from enum import IntEnum, auto
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
@@ -22,6 +26,7 @@ from elaswave.launch.worker import successor
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
 from elaswave.script.loop.succession import as_successor
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.library_objects import has_variables_of_script
 from elaswave.script.variables.objects import running_frames
@@ -85,10 +90,11 @@ class RankCatchUp:
     def announcement(self) -> list[Any]:
         """Return what a replacement is told first: the safe point, and the events of the journal's unfinished line.
 
-        The events are left out in a pass and between steps, as a replacement comes to those places by itself.
+        The events are left out between steps, and in a pass that begins with its step: a replacement comes to those
+        places by itself.
         """
         loop = self._loop
-        is_between_steps = loop.status.is_computing or loop.status.is_between_steps
+        is_between_steps = loop.status.is_between_steps or (loop.status.is_computing and not loop.kind.is_of_framework)
         return [
             loop.ranks.snapshots.point and [*loop.ranks.snapshots.point],
             "" if is_between_steps else loop.replay.unfinished_events(),
@@ -119,6 +125,18 @@ class RankCatchUp:
         step = self._loop.present_step
         return self._loop.member.step + 1 if step is None else step.number
 
+    @property
+    def goes_live_in_pass(self) -> bool:
+        """Whether the safe point is the end of the framework's pass that this replacement replays."""
+        return self._loop.kind.is_of_framework and self._is_safe_point(Meeting.REDUCTION)
+
+    def _is_safe_point(self, meeting: Meeting) -> bool:
+        """Return whether the meeting at the present place of the replay is the safe point, and lies ahead."""
+        point = self._point
+        if point is None or self.is_past_safe_point:
+            return False
+        return (point.meeting, *point.place) == (meeting, *self._loop.replay.place)
+
     def note_announcement(self, point: Sequence[Any] | None, events: str) -> None:
         """Take the safe point and the events that the first survivor's `announcement` has returned, only once."""
         if self.stage not in AWAITED_STAGES:
@@ -141,11 +159,8 @@ class RankCatchUp:
 
         The other workers have passed that meeting already.
         """
-        loop = self._loop
-        point = self._point
-        if point is None or self.is_past_safe_point or (point.meeting, *point.place) != (meeting, *loop.replay.place):
-            return
-        self._fetch_values(CatchUpStage.AT_SAFE_POINT)
+        if self._is_safe_point(meeting):
+            self._fetch_values(CatchUpStage.AT_SAFE_POINT)
 
     def _fetch_values(self, stage: CatchUpStage) -> None:
         """Pause the replay, and stay at this stage until the survivors have sent the weights and variables."""
@@ -172,11 +187,15 @@ class RankCatchUp:
         `value` is what this process would give to it. With exact numerics, warns if the failed worker gave another.
         """
         loop = self._loop
-        pairs = copy_of(self._results.popleft())
+        pairs = self.take_logged()
         texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
         if len(texts) > 1 and loop.member.is_exact:
             worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
         return pairs
+
+    def take_logged(self) -> Any:
+        """Return the next of the survivors' logged results, if that is of no collective of the script."""
+        return copy_of(self._results.popleft())
 
     def take_norm(self, call_site: str, computed: Any) -> Any:
         """Return the gradient norm that the survivors have logged at a call site, or else the `computed` one.
@@ -192,19 +211,25 @@ class RankCatchUp:
     def join_here(self, operand: Any = None) -> bool:
         """Join the job if the others wait at this place of the script, and return whether this process has joined.
 
-        The script is at a collective, to which it gives the `operand`, or ends its training.
+        The script is at a collective, to which it gives the `operand`, or at another place that calls `Ranks.wait`.
         """
-        replay = self._loop.replay
-        if replay.peek(takes_pending=True) is None or not (self.stage in AWAITED_STAGES and replay.is_at_pending):
+        loop = self._loop
+        replay = loop.replay
+        if not loop.ranks.are_several:
             return False
-        replay.pause()
-        self._operand = operand
-        event = replay.peek(can_join=True)
-        self._operand = None
-        if event is not None:
-            return False
-        self._loop.entry.end_replay()
-        return True
+        event = replay.peek(takes_pending=True)
+        if self.stage in AWAITED_STAGES and replay.is_at_pending:
+            replay.pause()
+            self._operand = operand
+            event = replay.peek(can_join=True)
+            self._operand = None
+            if event is None:
+                loop.entry.end_replay()
+                return True
+        if event is not None and event.kind == ReplayKind.SHRINKING:
+            replay.take(ReplayKind.SHRINKING)
+            loop.ranks.follow_journal(None)
+        return False
 
     def paths_of_own(self, package: Mapping[str, Any]) -> set[str]:
         """Return the paths of the variables that must not be taken from the others, who are further in the script.
@@ -213,11 +238,31 @@ class RankCatchUp:
         """
         loop = self._loop
         paths = {*package["changed"], *package["differing"]}
-        if self._operand is not None:  # the framework's functions around the collective hold this rank's operands
+        if loop.kind.is_of_framework:  # its functions within a step hold this rank's batch
+            paths.update(loop.script.inner_functions())
+        elif self._operand is not None:  # the framework's functions around the collective hold this rank's operands
             paths.update(dict(takewhile(lambda pair: not has_variables_of_script(pair[1]), running_frames())))
         if (stored := package["values"].get(loop.ranks.own)) is not None:
             paths.update(values_of(as_bytes(stored)).paths)
         return paths | {*(loop.ranks.snapshots.capture().paths if self.is_past_safe_point else ())}
+
+    @contextmanager
+    def keeping_own_values(self) -> Iterator[None]:
+        """Keep this rank's variables and learning rates in a context in which a framework loads a survivor's state.
+
+        That has the state of the survivor's callbacks, and within a pass, what later hooks have made of the rates.
+        """
+        loop = self._loop
+        snapshots = loop.ranks.snapshots
+        if not (loop.kind.is_of_framework and self.is_past_safe_point):
+            yield
+            return
+        values = snapshots.present_values()
+        snapshots.schedules.note()
+        yield
+        snapshots.schedules.restore(snapshots.schedules.noted())
+        if paths := snapshots.paths_unlike(values, values.paths):
+            snapshots.restore(values, paths)
 
     def go_live(self, package: Mapping[str, Any], place: Mapping[str, Any]) -> None:
         """Take this rank's variables and gradients at the safe point, and leave the write sandbox.
@@ -234,7 +279,7 @@ class RankCatchUp:
         self._package = package
         self._results = deque(package["results"])
         self._norms = [*package["norms"]]
-        self._has_passed_update = False
+        self._has_passed_update = loop.kind.is_of_framework  # its survivors keep no values from before the update
         self._has_evaluated = False
         self._take_gradients(place)
         self._take_values(package)
@@ -245,7 +290,8 @@ class RankCatchUp:
         if loop.ranks.own == 0 and successor.is_successor():
             write_sandbox.move_to_ends()
         loop.trackers.resume(place["trackers"], logs=loop.ranks.own == 0)
-        if self._point is not None and self._point.meeting == Meeting.REDUCTION:
+        reads_gradients = loop.kind.reads_gradients or not loop.kind.is_of_framework
+        if self._point is not None and self._point.meeting == Meeting.REDUCTION and reads_gradients:
             loop.ranks.step_copies.take(place["copies"], self._step)
 
     def _take_values(self, package: Mapping[str, Any]) -> None:
@@ -254,6 +300,7 @@ class RankCatchUp:
         rank = loop.ranks.own
         snapshots = loop.ranks.snapshots
         loop.script.note_answer(rank == 0)  # what a new main worker takes over is older than its own values
+        loop.script.changes.changed_elsewhere -= {*package["changed"]}  # these changes are not of the hidden kind
         if (stored := package["values"].get(rank)) is not None:
             values = values_of(as_bytes(stored))
             if values.left_out:
@@ -327,7 +374,7 @@ class RankCatchUp:
         loop = self._loop
         if not self.is_past_safe_point:
             self._take_values(package)
-        elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS:
+        elif self._point is not None and self._point.meeting != Meeting.BETWEEN_STEPS and not loop.kind.is_of_framework:
             self._name_unlike(package)
             self.before_update()
         loop.ranks.snapshots.adopt(self._point, package)
@@ -339,7 +386,9 @@ class RankCatchUp:
         as_successor.note_joined()
         self._package = {}
         self.abandon()
-        if place["is_in_pass"]:
+        if loop.kind.is_of_framework and loop.present_step is not None:
+            loop.after_handover()
+        elif place["is_in_pass"]:
             self.stage = CatchUpStage.BEFORE_PASS
 
     def enter_awaited_step(self) -> bool:

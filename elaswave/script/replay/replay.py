@@ -45,6 +45,7 @@ class ReplayKind(StrEnum):
     EVALUATION = "evaluation"
     RESULT = "result"  # of `job.on_main`
     COLLECTIVE = "collective"  # of a framework's script, outside of batches
+    SHRINKING = "shrinking"  # ranks were given up at the evaluation or `job.on_main` that follows
     ONCE = "once"  # samples of what `step.once` has returned in the pass before
 
 
@@ -59,6 +60,7 @@ ACTIVITIES = {
     ReplayKind.EVALUATION: "evaluates",
     ReplayKind.RESULT: "calls job.on_main",
     ReplayKind.COLLECTIVE: "calls a collective",
+    ReplayKind.SHRINKING: "evaluates, or calls job.on_main",
 }
 
 

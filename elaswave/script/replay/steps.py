@@ -238,6 +238,8 @@ class ReplayedSteps:
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
+        if loop.kind.reads_gradients:
+            loop.ranks.step_copies.after_backward()
         replay.resume()
 
     @cached_property
@@ -271,13 +273,18 @@ class ReplayedSteps:
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
         """Yield the loop's first batch as often as the script sees a batch in this step.
 
-        Then the variables of the loop over batches exist, and no list that it fills is empty.
+        Then the variables of the loop over batches exist, and no list that it fills is empty. A framework's hooks
+        behind the safe point get the rank's last batch.
         """
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
             self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
+        batch = self._batch
+        if loop.ranks.catch_up.goes_live_in_pass and not loop.batches.stream:
+            own_numbers = step.batches[loop.ranks.own :: loop.ranks.size] or step.batches
+            batch = loop.batches.get_without_processes((step.epoch, own_numbers[-1]))
         stride = loop.kind.data_ranks if loop.script.is_batchwise else len(step.batches)
         try:
             for number in range(0, len(step.batches), stride):
@@ -285,7 +292,7 @@ class ReplayedSteps:
                 loop.status.open_batch = number
                 loop.once.begin_stand_in()
                 with loop.status.computing(), rng.restoring(loop.generators.keys):
-                    yield tree_map(_shallow_copy, self._batch)
+                    yield tree_map(_shallow_copy, batch)
         finally:
             loop.status.open_batch = None
 
@@ -305,10 +312,12 @@ class ReplayedSteps:
                     self._hidden_gradients.append((parameter, parameter.grad))
                     parameter.grad = None
 
-    def after_optimizer(self) -> None:
-        """Put back the gradients that `before_optimizer` has hidden."""
+    def show_gradients(self) -> bool:
+        """Put back the gradients that `before_optimizer` has hidden, and return whether there were any."""
+        were_hidden = bool(self._hidden_gradients)
         while self._hidden_gradients:
             parameter, parameter.grad = self._hidden_gradients.pop()
+        return were_hidden
 
     def check_reached(self) -> None:
         """Raise ConfigError, as the script of a resumed run has missed the place of its checkpoint.

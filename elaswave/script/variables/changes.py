@@ -94,23 +94,6 @@ def within(paths: Iterable[str], holders: Collection[str]) -> list[str]:
     return [path for path in paths if any(holder in holders for holder in holders_of(path))]
 
 
-def add_outermost(holders: set[str], paths: Iterable[str]) -> None:
-    """Add the paths to `holders`, except those that lead through a holder.
-
-    The set would grow otherwise, as a list of tensors has a new path in each step.
-    """
-    for path in sorted({*paths} - holders, key=len):
-        if holders.isdisjoint(holders_of(path)):
-            holders.add(path)
-
-
-def outermost(paths: Iterable[str]) -> list[str]:
-    """Return the paths that lead through none of the others, sorted."""
-    holders = set[str]()
-    add_outermost(holders, paths)
-    return sorted(holders)
-
-
 def format_paths(paths: Iterable[str]) -> str:
     names = [*dict.fromkeys(map(objects.readable, paths))]
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
@@ -152,19 +135,22 @@ class Changes:
         kept: Collection[int],
         device: torch.device,
         recorder: Recorder,
-        own_paths: Collection[str] = (),
+        own_paths: Collection[str] | None = (),
         too_large: Collection[str] = (),
+        *,
+        has_been_main: bool = False,
     ) -> None:
         """Send new workers the values that are the same on all survivors, and differ in a new worker.
 
         Collective: every member of `group` calls this, and `survivors` and `newcomers` are ranks in that group. A new
-        worker keeps its `own_paths`, except for the parts that are `too_large` to be a rank's own.
+        worker keeps its `own_paths`, or with None all values, except for those that are `too_large` to be a rank's own.
+        One that `has_been_main` on its way also keeps what only it has changed, such as an opened log.
         """
         if self._baseline is None:
             return
         takes_part = group.rank in (*survivors, *newcomers)
         present = Values(roots if takes_part else {}, kept, self._baseline)
-        is_new_main = group.rank in newcomers and successor.is_successor()  # what only it has changed stays its own
+        is_new_main = group.rank in newcomers and (has_been_main or successor.is_successor())
         changed = gather_json(group, [] if is_new_main else [short_digest(path) for path in present.changed()])
         numbers = sorted({number for row in changed for number in row})
         paths = {short_digest(path): path for path in present.by_path}
@@ -184,6 +170,9 @@ class Changes:
             self.skipped_paths.update(skipped_paths)
             of_survivors = {number for rank in survivors for number in changed[rank]}
             self._note_changed_elsewhere({paths[number] for number in of_survivors & paths.keys()}, present)
+            if own_paths is None:
+                changes = [change for change in changes if within(change[:1], too_large)]
+                own_paths = ()
             shared = [Change(*change) for change in without_paths(changes, own_paths, but_for={*too_large})]
             if own_paths:  # the others may be further in the script, where a model is in another mode
                 shared = [change for change in shared if type(change.value) is not bool or change.path in skipped_paths]

@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
@@ -102,6 +102,10 @@ class Script:
                 name = (class_of_script(thing) or type(thing)).__name__
                 self._held_by_framework[f"{name}#{len(self._held_by_framework) + 1}"] = thing
 
+    def hold(self, name: str, values: dict[str, Any]) -> None:
+        """Count values that a framework will give to the script's hooks as variables of this rank."""
+        self._held_by_framework[name] = values
+
     def _roots(self) -> dict[str, Any]:
         """Return where the paths of the script's variables begin: its modules, running functions and loader.
 
@@ -165,12 +169,6 @@ class Script:
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
         return paths
-
-    def watch_iterators(self) -> Callable[[], bool]:
-        """Return a function that tells whether an iterator of the script has advanced since this call."""
-        held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
-        positions = [(iterator, position_of(iterator)) for _, iterator in held]
-        return lambda: any(position_of(iterator) != position for iterator, position in positions)
 
     def hides(self, number: int) -> bool:
         """Return whether what the script changes while it computes batch `number` must be undone afterwards.
@@ -368,11 +366,13 @@ class Script:
         survivors: Sequence[int],
         newcomers: Sequence[int],
         device: torch.device,
-        own_paths: Collection[str] = (),
+        own_paths: Collection[str] | None = (),
+        *,
+        has_been_main: bool = False,
     ) -> None:
         """Send new workers the script's values that differ there, and the main worker's values. Collective.
 
-        A new worker keeps what it has at its `own_paths`.
+        A new worker keeps what it has at its `own_paths`; see `Changes.compare`.
         """
         roots = self._roots()
         self.changes.compare(
@@ -383,8 +383,9 @@ class Script:
             self._kept_ids(),
             device,
             self._recorder,
-            own_paths,
-            self.own_values.too_large,
+            own_paths and self._as_compared(own_paths),
+            self._as_compared(self.own_values.too_large),
+            has_been_main=has_been_main,
         )
         of_main = states.broadcast(
             group, self.main_values.state() if group.rank == survivors[0] else None, survivors[0]
@@ -392,13 +393,12 @@ class Script:
         if group.rank in newcomers:
             self.main_values.load(of_main)
 
-    def overlooked_library_objects(self) -> list[str]:
-        """Return the paths of the objects of libraries in which this rank's changes may have been missed.
-
-        Only objects that have changed in other workers count.
-        """
-        paths = self.own_values.library_objects_compared_in_part()
-        return [path for path in paths if path in self.changes.changed_elsewhere]
+    def _as_compared(self, own_paths: Collection[str]) -> list[str]:
+        """Return paths of a rank's own values as a comparison names them: it finds held objects through a framework."""
+        present = self.small_values(0).by_path if own_paths and self._held_by_framework else {}
+        first_paths = {id(value.thing): path for path, value in reversed(present.items())}
+        names = {name: first_paths.get(id(thing), name) for name, thing in self._held_by_framework.items()}
+        return [names.get(root, root) + dot + rest for root, dot, rest in (path.partition(".") for path in own_paths)]
 
     def stored(self, *, is_in_step: bool = False) -> Any:
         """Return the values that the script has changed since its first loop began, for a checkpoint.

@@ -28,10 +28,6 @@ class Timeline:
         self.unrecorded = set[str]()
         self._tracks = dict[tuple[int, Any], _Track]()
 
-    @property
-    def paths(self) -> set[str]:
-        return {track.part.path for track in self._tracks.values()}
-
     def add_round(self, before_hooks: Undo | None) -> None:
         """Record what the hooks have changed since their snapshot, and begin the next round."""
         self.round += 1

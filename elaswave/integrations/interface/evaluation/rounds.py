@@ -5,7 +5,7 @@ compute the round in `passes`, which give the same values. Outside of a training
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -164,13 +164,21 @@ class Rounds:
                 with self._outside.unrecorded():
                     reports = self._pass_outside(work, knowledge)
             else:
-                reports = self._shared_pass(self._loop, work, knowledge)
+                with ExitStack() as on_error:
+                    on_error.callback(undo)  # the evaluation begins again if a rank is missing
+                    reports = self._shared_pass(self._loop, work, knowledge)
+                    on_error.pop_all()
                 if self._loop.status.step_is_abandoned:
                     return None
             if reports and (knowledge := after_pass(reports)).is_final:
                 return [report.result for report in reports]
             undo()
             self._outside.find_main()
+
+    def compute_own(self, work: Round) -> None:
+        """Compute only this worker's batch of the next round, for its side effects; collectives return guesses."""
+        self._number += 1
+        self._attempt(work, self.own_rank, Knowledge())
 
     def _in_world(self, rank: int) -> int:
         """Return the rank that the script sees while this worker computes the batch of a data-parallel rank."""

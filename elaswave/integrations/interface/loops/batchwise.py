@@ -520,13 +520,8 @@ class BatchwiseTraining:
         """
         if not (self.is_training and self.is_step_complete and loop_of(self.job).ranks.are_several):
             return computed
-        loop = loop_of(self.job)
         call_site = str([(code.co_qualname, line) for code, line in place_in_script()[:1]])
-        if loop.ranks.catch_up.is_past_safe_point:
-            return loop.ranks.catch_up.take_norm(call_site, computed)
-        if not loop.replay.is_on:
-            loop.ranks.snapshots.note_norm(call_site, computed)
-        return computed
+        return loop_of(self.job).ranks.logged_norm(call_site, computed)
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:

@@ -1,0 +1,233 @@
+"""An unedited script of the Trainer or Lightning in which each rank has a history of its own, and writes it in the end.
+
+The variable CASE says in what framework, and has `kills`: the step, place and rank at which a worker kills itself once.
+"""
+
+import json
+import os
+import random
+import signal
+from importlib import import_module
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from support.library import Meter
+from torch.utils.data import DataLoader
+
+CASE = SimpleNamespace(**json.loads(os.environ["CASE"]))
+DEVICE = torch.device("pretend", 0) if hasattr(torch, "pretend") else None
+if DEVICE:  # snapshots travel behind the next step there
+    import_module("support.window_kills")  # by an import statement, this script would count as a user of elaswave
+ROWS = 2  # of a batch
+STEPS = 4  # of an epoch
+EPOCHS = 3
+
+
+def die_once(step, place):
+    marker = Path(f"died in step {step} {place}")
+    if [step, place, dist.get_rank()] in CASE.kills and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Block(torch.nn.Linear):
+    pass
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first = Block(1, 4)
+        self.last = Block(4, 1)
+        self.to(DEVICE)  # FSDP2 can't move a model there
+
+    def forward(self, x):
+        return (self.last(self.first(x / 10).tanh()) - x.sin()).square().mean()
+
+
+class History:
+    """`samples` is the same on all ranks, and `seen` begins anew in each epoch."""
+
+    def __init__(self):
+        self.total = torch.zeros(())
+        self.meter = Meter()
+        self.samples = 0
+        self.seen = []
+        self.notes = []
+
+    def add(self, x):
+        x = x.cpu()
+        self.total += x.sum()
+        self.meter.update(x.sum().item())
+        self.samples += len(x)
+        self.seen += x.flatten().int().tolist()
+
+    def gather(self, name, value):
+        parts = [None] * dist.get_world_size()
+        dist.all_gather_object(parts, value)
+        self.note(name, parts)
+
+    def note(self, *values):
+        self.notes.append(json.dumps(values))
+
+    def end_epoch(self):
+        self.gather("epoch", [self.samples, self.seen, random.random(), np.random.rand(), torch.rand(()).item()])
+        self.seen = []
+
+    def write(self):
+        self.gather("end", [self.total.item(), self.meter.sum])
+        Path(f"out/rank {dist.get_rank()}.txt").write_text("\n".join(self.notes))
+
+
+def samples(rounds):
+    return [{"x": torch.tensor([float(number)])} for number in range(rounds * CASE.workers * ROWS)]
+
+
+def with_trainer():
+    import transformers
+
+    class Trainer(transformers.Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            self.history.add(inputs["x"])
+            if model.training:
+                die_once(self.state.global_step + 1, "batch")
+            elif inputs["x"][0] >= CASE.workers * ROWS:
+                die_once(self.state.global_step, "evaluation")
+            loss = model(inputs["x"])
+            return (loss, {"logits": inputs["x"]}) if return_outputs else loss
+
+    class Callback(transformers.TrainerCallback):
+        def on_step_begin(self, args, state, control, **_):
+            if state.global_step in (1, 9):
+                trainer.history.gather("head", trainer.history.seen[-1:])
+            die_once(state.global_step + 1, "head")
+
+        def on_pre_optimizer_step(self, args, state, control, model, **_):
+            die_once(state.global_step + 1, "update")
+            if not CASE.is_sharded:
+                trainer.history.note(model.last.bias.grad.item(), model.last.bias.item())
+
+        def on_step_end(self, args, state, control, **_):
+            trainer.history.note(state.global_step, trainer.history.total.item())
+            die_once(state.global_step, "behind")
+
+        def on_save(self, args, state, control, **_):
+            die_once(state.global_step, "save")
+
+        def on_epoch_end(self, args, state, control, **_):
+            trainer.history.end_epoch()
+
+    fsdp = {"fsdp": True, "fsdp_config": {"version": 2, "transformer_layer_cls_to_wrap": ["Block"]}}
+    arguments = transformers.TrainingArguments(
+        "out",
+        use_cpu=not DEVICE,
+        per_device_train_batch_size=ROWS,
+        per_device_eval_batch_size=ROWS,
+        gradient_accumulation_steps=CASE.accumulation,
+        num_train_epochs=EPOCHS,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        logging_steps=1,
+        report_to=[],
+        disable_tqdm=True,
+        **(fsdp if CASE.is_sharded else {}),
+    )
+    if DEVICE:  # transformers doesn't know it
+        type(arguments).device = DEVICE
+    data = {"train_dataset": samples(STEPS * CASE.accumulation), "eval_dataset": samples(3)}
+    trainer = Trainer(Net(), arguments, callbacks=[Callback()], **data)
+    trainer.can_return_loss = True
+    trainer.history = History()
+    trainer.train()
+    trainer.history.write()
+
+
+def with_lightning():
+    """No variable leads to the module."""
+    import lightning
+    import torchmetrics
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+            self.history = History()
+            self.metric = torchmetrics.SumMetric().to(DEVICE)
+
+        def get_extra_state(self):
+            return {"decay": 0.5}
+
+        def set_extra_state(self, state):
+            assert state == {"decay": 0.5}
+
+        def on_train_batch_start(self, batch, index):
+            die_once(self.global_step + 1, "head")
+
+        def training_step(self, batch, index):
+            self.history.add(batch["x"])
+            self.metric(batch["x"])
+            self.log("metric", self.metric, on_step=False, on_epoch=True)  # Lightning finds it by its address
+            die_once(self.global_step + 1, "batch")
+            loss = self.net(batch["x"])
+            self.log("loss", loss, on_epoch=True)
+            return loss
+
+        def on_before_optimizer_step(self, optimizer):
+            die_once(self.global_step + 1, "update")
+            if not CASE.is_sharded:
+                self.history.note(self.net.last.bias.grad.item(), self.net.last.bias.item())
+
+        def on_train_batch_end(self, outputs, batch, index):
+            if (index + 1) % CASE.accumulation == 0:
+                die_once(self.global_step, "behind")
+            self.history.note(index, outputs["loss"].item(), batch["x"].sum().item())
+
+        def validation_step(self, batch, index):
+            self.history.add(batch["x"])
+            self.log("validation", self.net(batch["x"]), sync_dist=True)
+            die_once(self.global_step, "evaluation" * index)
+
+        def on_train_epoch_end(self):
+            self.history.end_epoch()
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters(), 0.1)
+            return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.7)]
+
+    class Files(lightning.pytorch.plugins.TorchCheckpointIO):
+        def save_checkpoint(self, checkpoint, *args, **more):
+            die_once(checkpoint["global_step"], "save")
+            super().save_checkpoint(checkpoint, *args, **more)
+
+    class Pretended(lightning.pytorch.accelerators.CPUAccelerator):
+        def setup_device(self, device):
+            pass
+
+        @staticmethod
+        def get_parallel_devices(devices):
+            return [DEVICE] * (devices if type(devices) is int else len(devices))
+
+    strategies = lightning.pytorch.strategies
+    trainer = lightning.Trainer(
+        accelerator=Pretended() if DEVICE else "cpu",
+        devices=CASE.workers,
+        strategy=strategies.FSDPStrategy(auto_wrap_policy={Block}) if CASE.is_sharded else "ddp",
+        max_epochs=EPOCHS,
+        accumulate_grad_batches=CASE.accumulation,
+        logger=lightning.pytorch.loggers.CSVLogger("out", "", ""),
+        log_every_n_steps=1,
+        callbacks=[lightning.pytorch.callbacks.ModelCheckpoint("out", monitor="validation", save_top_k=EPOCHS)],
+        plugins=[] if CASE.is_sharded else [Files()],
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(Module(), DataLoader(samples(STEPS * CASE.accumulation), ROWS), DataLoader(samples(3), ROWS))
+    trainer.lightning_module.history.write()
+
+
+if __name__ == "__main__":
+    globals()[f"with_{CASE.framework}"]()
