@@ -143,15 +143,15 @@ def snapshots() -> str:
 def failures() -> str:
     cases = [
         (
-            ("the Trainer, Lightning, your own loop", "with the whole model on each worker"),
+            ("your own loop", "with the whole model on each worker"),
             ("safe", "The others compute the missing batches.", "No step is lost."),
         ),
         (
-            ("Accelerate, Fabric", "or any model-parallel group"),
+            ("the Trainer, Accelerate, Lightning, Fabric", "also sharded; or any model-parallel group"),
             ("safe", "The others wait for the replacement.", "No step is lost."),
         ),
         (
-            ("a framework or your own loop, sharded", "FSDP, ZeRO, torchtitan, Automodel"),
+            ("your own loop with FSDP2", "or torchtitan, Automodel"),
             ("safe", "The others reshard, and repeat the step.", "No step is lost."),
         ),
         (

@@ -1,7 +1,7 @@
 """Import this module on every worker, and pass `strategy="elaswave"` to Lightning's `Trainer` or `Fabric`.
 
-After a failure, the survivors of a `Trainer` get the failed worker's batches. Those of `Fabric` wait for a replacement,
-and [take over its batches](shrinking.md) only if none comes.
+After a failure, the survivors wait for a replacement, and finish the step with it. Only if none comes do they
+[go on with fewer workers](shrinking.md).
 
 Example:
     import lightning
