@@ -56,7 +56,6 @@ nav:
       - evaluation.md
       - parity.md
   - Operate:
-      - install.md
       - doctor.md
       - starting.md
       - clusters.md
@@ -85,6 +84,7 @@ nav:
       - settings.md
       - events.md
       - scenarios.md
+      - compatibility.md
       - patches.md
       - limits.md
       - upgrading.md

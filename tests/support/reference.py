@@ -240,7 +240,7 @@ libraries and inspects running code. This page is generated from the declaration
 a patch without one.
 
 A patch is applied only in processes that need it. The entries named `-internals` list the private names that an engine
-or adapter relies on. If a release lacks one, an unedited script [falls back to restarts](install.md#other-releases).
+or adapter relies on. If a release lacks one, an unedited script [falls back](compatibility.md#other-releases).
 `elaswave doctor` checks all patches.
 
 Outside of a worker, `import elaswave` changes nothing in torch. It only sets a default for `CUBLAS_WORKSPACE_CONFIG`,

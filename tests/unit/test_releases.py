@@ -52,7 +52,7 @@ def test_no_install_command_asks_an_index_for_elaswave_or_names_an_unknown_extra
 def test_the_matrix_has_every_python_and_the_manual_every_cell():
     pythons = sorted(release_of(environment.python) for environment in ENVIRONMENTS)
     assert pythons == [(3, minor) for minor in range(PYTHON.oldest[1], PYTHON.newest[1] + 1)]
-    manual = (ROOT / "docs/install.md").read_text()
+    manual = (ROOT / "docs/compatibility.md").read_text()
     for job in JOBS:
         cells = ("refused" if job in environment.refuses else "passed" for environment in ENVIRONMENTS)
         assert f"| job: {job} | {' | '.join(cells)} |" in manual
