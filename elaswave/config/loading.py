@@ -1,4 +1,7 @@
-"""Builds a Config from a TOML file and command-line overrides, or raises an error for the first mistake."""
+"""Builds a Config from a TOML file and command-line overrides, or raises an error for the first mistake.
+
+A setting's choices may be in any letter case.
+"""
 
 import argparse
 import copy

@@ -1,4 +1,19 @@
-"""Build what a config describes. Scheduled options are functions of the step, so no scheduler state needs saving."""
+"""Build what a config describes. Scheduled options are functions of the step, so no scheduler state needs saving.
+
+A script's optimizer keeps its groups. They may contain parameters of the modules given to `job.pipeline`, or of
+`model.parameters()`, which needs memory for the whole model. A function that makes the optimizer gets two groups: the
+matrices, and all other parameters with `weight_decay` 0. With `optimizer.decay = "all"`, all are in the first. With
+`groups=`, parameters with equal options form one group, and missing options are the optimizer's defaults.
+
+A run resumes with the same groups in any order. Other groups must train the same parameters, and have had equal state,
+such as step counts.
+
+A scheduler may change any option, but must depend only on the step's number. The defaults of a config's schedule adapt
+to a shorter run or a lower `lr`; an explicit warm-up may outlast the run.
+
+An optimizer may have `measures`, a function of the step's number. Where that returns true, the optimizer gets the mean
+of the squared gradients per sample, as `ewc` does at the end of each task. This needs `training.micro_batch_size = 1`.
+"""
 
 import contextlib
 import copy

@@ -2,6 +2,10 @@
 
 Samples go through the pipeline in rounds of one global batch, along the paths of the present plan. An evaluation
 changes no state, so after a failure it just begins again.
+
+The sets of all tasks are evaluated, without dropout, and the figures are the same on any number of workers. There is an
+accuracy if the targets are classes that the output's last dimension scores. Activations pass through host memory. If a
+worker is told to leave meanwhile, any evaluation but the last is skipped with a warning.
 """
 
 import math

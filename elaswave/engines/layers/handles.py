@@ -1,4 +1,10 @@
-"""The objects that a script with pipeline parallelism holds: the model, its optimizer, and attempts at steps."""
+"""The objects that a script with pipeline parallelism holds: the model, its optimizer, and attempts at steps.
+
+`eval()` and `train()` have no effect on the model's handle. The names in its `state_dict()` are those of checkpoints
+and of `elaswave export`: the layer, then the name inside it, such as `0.weight`. A tied weight appears in its first
+layer only. A weight that the script changes during the training either makes the next step raise an error, or the
+digests detect the change, and it is undone.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial

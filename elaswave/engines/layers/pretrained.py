@@ -2,6 +2,21 @@
 
 Its layers share their parameters with the script's model. Frozen weights are constants of the layers, like buffers:
 every worker has loaded them, so they need no optimizer state, no snapshots, and no transfer in a recovery.
+
+The model is converted to float32 on the host. Its layers must reproduce its logits and loss on a test input, or
+`job.pipeline` raises an error. Blocks that can't be separated, as Bloom's, become one layer. Checkpoints contain the
+frozen weights.
+
+A sample is a dict with these keys; other keys raise an error:
+
+- `input_ids`, of any length. Micro-batches are padded on the right, unless `collate=` is a data collator.
+- `labels`, not shifted; -100 is ignored. By default they are `input_ids`.
+- `attention_mask`, optional.
+- `position_ids`, optional. Without a mask they keep packed documents apart, as transformers does with
+  `use_cache=False`.
+
+With `output_router_logits=True`, the load-balancing loss of a micro-batch covers the routers of all stages, and
+micro-batches are weighted by their number of labels. The last layer then returns `(logits, that loss)`.
 """
 
 import json

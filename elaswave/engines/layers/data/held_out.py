@@ -1,4 +1,7 @@
-"""Splits the samples of a task into those that are trained and those that are held out."""
+"""Splits the samples of a task into those that are trained and those that are held out.
+
+Of a text, the last samples are held out. Of other data it is a fixed random choice, which doesn't depend on the seed.
+"""
 
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,4 +1,15 @@
-"""Read texts of any source and encoding as one array of tokens; without torch, so that the CLI can check them first."""
+"""Read texts of any source and encoding as one array of tokens; without torch, so that the CLI can check them first.
+
+- Encodings: UTF-8, UTF-16, UTF-32 and declared encodings give the same text, with any byte order mark and line ends.
+  PDFs, archives and compressed files raise an error; in a folder they are skipped. A single binary file is read as raw
+  bytes unless there is a tokenizer, and `data.encoding = "binary"` does that for any file.
+- JSON: only the named column matters; others may have `NaN` or mixed types. An invalid line is named.
+- CSV: commas, semicolons, tabs or `|` separate columns, whose names match regardless of case and spaces. Empty rows and
+  trailing cells are skipped; any other row that doesn't fit the header is an error. Whole numbers are token ids.
+
+Without a tokenizer, texts up to 16 MiB are read directly. All others are tokenized once per machine, into files in
+`~/.cache/elaswave` that all processes map.
+"""
 
 import contextlib
 import hashlib

@@ -1,4 +1,12 @@
-"""Read torch's data sets, map-style and iterable, as samples by number."""
+"""Read torch's data sets, map-style and iterable, as samples by number.
+
+A script's dataset may be smaller than a step. An iterable one must yield the same samples on every worker, and an
+exhausted generator ends the job.
+
+The global generators are seeded for each sample, from `training.seed` and the sample's position in the run, without
+effect on the script's own draws. If a dataset draws nothing, `repeatable = True` on it saves 0.2 ms per micro-batch and
+0.01 ms per streamed sample; `TensorDataset` doesn't need that.
+"""
 
 import hashlib
 import warnings

@@ -1,4 +1,11 @@
-"""Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are."""
+"""Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are.
+
+A step without counted targets has loss and gradient 0, but momentum and weight decay still apply. The part of the loss
+that `forward_backward` returns is exact only if all samples have equally many targets.
+
+For a NaN loss, the message names the sample and where the value first appeared: inputs, targets, output or loss. For a
+NaN gradient with exact numerics, it names the parameter and the samples.
+"""
 
 import copy
 import math

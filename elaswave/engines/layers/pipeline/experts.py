@@ -2,6 +2,8 @@
 
 The bias is a frozen parameter, so snapshots, checkpoints and digests cover it like any weight. The tokens that each
 expert got are counted with the gradients of a micro-batch, and summed as integers in the vote of the step.
+
+Padding counts as load. With bf16 the bias is updated in float32, and rounded for the forward pass.
 """
 
 import math

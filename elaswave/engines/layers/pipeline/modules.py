@@ -1,4 +1,31 @@
-"""Make the modules of a layer compute the same bits for a micro-batch on any worker."""
+"""Make the modules of a layer compute the same bits for a micro-batch on any worker.
+
+These things work as in torch:
+
+- `register_hook` on a parameter sees the gradient of one micro-batch, in the dtype of `training.precision`.
+- Forward and backward hooks of modules are also called when a micro-batch is recomputed.
+- With `weight_norm`, `prune` and `parametrizations.orthogonal`, the underlying parameters are trained.
+- Dropout, and other draws from torch's generator, depend on seed, step, micro-batch and layer, not on the worker.
+- A parameter with `requires_grad_(False)` before `job.pipeline` keeps its value.
+- The gradient of `nn.Embedding(sparse=True)` is made dense.
+- With `nn.Embedding(max_norm=...)`, the rows that a step looks up are renormalised before its update. An evaluation
+  renormalises none.
+- A dict from the dataset reaches the first layer unchanged, and the last layer may return a dict for the loss.
+
+These things are refused:
+
+- A loss that draws random numbers, as it may be computed more than once.
+- Batch norms and other buffers that change in forward, as they would depend on the distribution of work.
+- `spectral_norm`, which updates an estimate in each forward pass.
+- `max_norm` on a weight that another layer uses differently, whose worker would not see the renormalised rows.
+- `register_post_accumulate_grad_hook`, as no worker has the accumulated gradient.
+- A hook on a weight that LayerSpecs share, as it would see only one use.
+- Parameters that are not float32, as weights are updated in float32.
+- A tensor that `__init__` computes from parameters, as it would never be recomputed.
+
+Most of this is checked before the training. Buffers are checked during it: small ones in every micro-batch, and those
+above 4 KiB less and less often.
+"""
 
 import hashlib
 from collections.abc import Callable, Container, Generator, Mapping, Sequence
