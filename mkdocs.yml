@@ -40,6 +40,8 @@ nav:
   - Home: index.md
   - Start:
       - quickstart.md
+      - pipeline.md
+      - faults.md
       - transformers.md
       - accelerate.md
       - lightning.md
@@ -68,7 +70,6 @@ nav:
       - tutorial.md
       - loop.md
       - sharded.md
-      - pipeline.md
       - continual.md
       - repository/examples/README.md
   - Understand:

@@ -54,7 +54,7 @@ config is read has [environment variables](starting.md#environment-variables).
 SCENARIOS_HEAD = """# Scenarios
 
 A scenario is a TOML file with a list of faults, for the option `--faults` of `elaswave launch` and `elaswave run`, and
-for `elaswave inject` ([fault injection](guarantees.md#inject-faults)).
+for `elaswave inject` ([fault injection](faults.md)).
 [`configs/faults/`](../configs/README.md) has one of every kind.
 
 ```toml
