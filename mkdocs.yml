@@ -42,6 +42,7 @@ nav:
       - quickstart.md
       - pipeline.md
       - faults.md
+      - reports.md
       - transformers.md
       - accelerate.md
       - lightning.md

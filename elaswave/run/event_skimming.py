@@ -2,6 +2,10 @@
 
 The files of nodes are small, and tell when the members have changed. Those of workers are in order of time, so that
 the lines around a moment are found by bisection.
+
+From 8 MB of events on, `top` and `serve` start from such a sample. It has the run's beginning and end, the newest
+membership changes, and 600 steps for the curves. Of hundreds of recoveries, the old ones are omitted. The displays
+count only the batches that are rechecked while they watch.
 """
 
 import os

@@ -2,6 +2,9 @@
 
 A step is ordinary if it was committed in one view, with the same loss and digest by all, and with every micro-batch
 once. All other steps, those around changes of members, and a sample keep their events, as in a short run.
+
+A run is long from 32 MB of events on, unless it is compared with a `--reference`. A folded step takes about 50 bytes,
+and the sample has a thousand steps.
 """
 
 import math

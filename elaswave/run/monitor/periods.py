@@ -2,6 +2,11 @@
 
 It needs only events that all engines and all releases write. Of a long run it gets the steps that were not folded,
 which include those around every change.
+
+Periods of fewer than four steps decide the healthy rate only if there is no other. Steps in which a straggler wasn't
+found yet don't decide it, and a straggler's period begins when it is found. The rate of the run combines the periods'
+rates with the time of each period's first step. A pipeline with one target a sample shows samples/s, and other engines
+show steps/s.
 """
 
 from collections import deque

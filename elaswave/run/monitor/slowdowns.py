@@ -1,4 +1,8 @@
-"""Tells which steps were slowed down by injected faults that cost no worker. Such steps are not healthy ones."""
+"""Tells which steps were slowed down by injected faults that cost no worker. Such steps are not healthy ones.
+
+These faults are `slow`, `hog`, `hold`, and a `stop` that the worker survives. `report.json` has the ranks as
+`slowed_ranks`.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
