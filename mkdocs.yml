@@ -43,6 +43,7 @@ nav:
       - pipeline.md
       - faults.md
       - reports.md
+      - recovery.md
       - transformers.md
       - accelerate.md
       - lightning.md
@@ -74,7 +75,6 @@ nav:
       - continual.md
       - repository/examples/README.md
   - Understand:
-      - recovery.md
       - new_workers.md
       - shrinking.md
       - wrong_results.md

@@ -1,4 +1,7 @@
-"""Decides once whether a run flushes denormals to zero, so that it is the same on all members and after a resume."""
+"""Decides once whether a run flushes denormals to zero, so that it is the same on all members and after a resume.
+
+The job's checkpoints record that setting.
+"""
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any

@@ -2,6 +2,10 @@
 
 A written line survives SIGKILL of its process, since the kernel has it. No other process writes to the file, so at most
 its last line can be incomplete. While the storage stalls or is full, events wait in memory.
+
+A process waits half a second for such storage, once, and at its end up to a minute. Agents don't depend on the run
+folder, as workers leave their errors and requests in the agent's memory. So an outage changes no restart, fallback or
+stop, and a script that keeps its processes restarts without the folder.
 """
 
 import heapq

@@ -3,6 +3,9 @@
 Two phases make a step atomic. The vote is an all-reduce to which each member contributes only when its shard of the
 gradient and the copies of the previous step are complete. A member with the result knows that this holds for all. From
 then on any survivor can finish the step or roll it back, until the next vote.
+
+If a worker fails once the holders of its snapshots have its gradient, the recovery commits that step, and waits for the
+migration. On CPUs, the gradient travels directly after the optimizer's step.
 """
 
 from collections.abc import Sequence

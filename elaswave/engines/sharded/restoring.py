@@ -1,4 +1,9 @@
-"""Finds the newest snapshot that the workers have together, and reshards it in host memory for their present number."""
+"""Finds the newest snapshot that the workers have together, and reshards it in host memory for their present number.
+
+NCCL forms again meanwhile. The new shards must add up to the digest that the devices computed after the step. If they
+don't, the corrupted snapshot is named, and another copy takes its place. That check is left out if replicas differ in
+their last digits, as they may with `fast` numerics.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace

@@ -2,6 +2,11 @@
 
 Devices keep none. A holder on the owner's node maps the owner's buffer; only the others get copies. Hence a worker may
 overwrite a buffer only after a collective that all have entered when they had dropped the snapshot in it.
+
+After each step, a worker copies its shard of the weights and the optimizer state into one of two pinned buffers. Copies
+for other nodes travel through NCCL once that has formed. After a recovery, other nodes get new copies only with the
+next step, as long as the old ones still cover `snapshot.copies` further workers, or one node. Otherwise they are
+renewed at once, as after the failure of a whole node, or in a job of four workers on two nodes.
 """
 
 import json
