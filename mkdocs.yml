@@ -44,6 +44,7 @@ nav:
       - faults.md
       - reports.md
       - recovery.md
+      - dvfs.md
       - transformers.md
       - accelerate.md
       - lightning.md
@@ -64,7 +65,6 @@ nav:
       - starting.md
       - clusters.md
       - devices.md
-      - planning.md
       - checkpoints.md
       - monitoring.md
       - troubleshooting.md

@@ -8,6 +8,12 @@ next process group instead: that transport would need a link between every two m
 enqueues the collective; a later vote tells whether its result is valid.
 
 NCCL is on probation after each forming: its results count only once the members have compared samples of them.
+
+After three errors of the group, the job stays on the built-in transport until a worker joins or leaves. Votes and a
+pipeline's snapshots never use NCCL. A job with several groups forms them one after another, in the same order on all
+workers. torch's cache is emptied before each, as NCCL can't allocate from it. Workers that will exchange snapshots or
+activations connect while the group forms. In each step, the host of an unsharded model waits for its device twice, and
+notices failures meanwhile; a pipeline's stage also waits for each message that it needs.
 """
 
 import hashlib

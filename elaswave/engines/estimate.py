@@ -2,6 +2,39 @@
 
 The formulas follow the code of loops of one's own, for AdamW with float32 weights and bfloat16 autocast. Sizes are in
 bytes, of one worker. None of the times has been measured on GPUs.
+
+Activations aren't included, nor what Python, torch and checkpoints need. "No NCCL" is the built-in transport, through
+host memory. Settings such as `training.numerics` and `snapshot.copies` count. These are the bytes per parameter, for n
+workers:
+
+                                    DDP  ElasWave   fully_shard  sharded, under ElasWave
+    device: weights and AdamW       12   12         12 / n       12 / n
+    device: gradients               8    4          4 / n
+    device: exact gradient sums          8 + 8 / n               8 / n (compact and fast: half, also unsharded)
+    device: one layer at a time                     10           18 (compact and fast: 14)
+    host: two versions of a shard                                24 / n
+    host: each copy on other nodes                               24 / n
+    received in a step              8    12         8 a batch    6 a batch on one node, 12 on several
+      with compact                       8                       6 and 8
+      with fast                          8                       8
+    received for each such copy                                  12 / n
+
+A step includes the time in which the device waits for our Python, and what deterministic attention adds at published
+rates, which grows with the sequence length. A sharded step waits for its snapshots only if they take longer than its
+batches. Some steps wait for all of that time, which is left out.
+
+A failure counts until the replacement computes: repeated batches (of a sharded model, the whole step), moving the
+state, pinning memory, forming NCCL twice, and the slower steps in between. Each may be off by a factor of two.
+`elaswave report` shows a run's real wait for snapshots, their memory, and its recoveries.
+
+With tensor, context or expert parallelism, `--tokens` remains the tokens of a step divided by the number of workers:
+
+- A worker gathers only its part of a layer. No expert is split, so the largest shard counts.
+- From eight groups on, the snapshots' buffers have room for one group less. For 128 experts with `--ep 8` on 64 GPUs,
+  that is three experts of a layer in place of two.
+- Traffic and step include the activations and tokens that travel, without recomputation.
+- After a failure all wait for the replacement, so the whole of `--worker-start` is lost. The replacement fetches one
+  shard, and NCCL forms once.
 """
 
 from dataclasses import astuple, dataclass, field, replace

@@ -2,6 +2,13 @@
 
 NCCL's kernels never end without a member. The main thread then stands still in CUDA: in `loss.item()`, in an
 allocation, or in a launch once the stream is full. There it hears of no view, and tells nobody that it waits.
+
+- If a connection closes, or its host doesn't answer, the thread aborts NCCL, which frees the worker.
+- If an operation runs for half of `elasticity.hang_s`, it reports the wait, so that the worker that hangs is replaced.
+- At an error of NCCL, or after `elasticity.collective_timeout_s`, it closes its connections. All workers then abort,
+  reconnect and finish the step.
+
+The thread needs Python's lock. If it hasn't run for a second, `backstop` acts in its place, which needs NCCL 2.28.
 """
 
 import select

@@ -5,6 +5,11 @@ are summed over the built-in transport, and cancel if every result is right. Che
 sum is the same reduction by another route.
 
 Samples are copied in the operation's stream, and the host doesn't wait for them, which might hide a race.
+
+Every reduction, all-gather and send is sampled before and after it, by about 4,096 values of each tensor. Integers and
+moved bytes must be equal; the float sums of `fast` numerics must agree within rounding. The samples find a route that
+is broken. They miss rare damage between the sampled values, a fault that begins later, and a kind of operation that
+only later steps use.
 """
 
 import hashlib

@@ -2,6 +2,10 @@
 
 It forms in a separate thread, and is used until the members change. Its members exchange their addresses over the
 links, which have authenticated them. Sums are of integers, so they are bitwise equal to those over the links.
+
+A gloo group can't be repaired or interrupted, so the survivors of a failure abandon it without waiting for its timeout.
+An operation of gloo that all workers have begun may take 30 s, and then counts as an error of the group.
+`elaswave bench communicator` compares gloo with the built-in transport, on one machine only.
 """
 
 import base64

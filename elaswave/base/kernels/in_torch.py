@@ -2,6 +2,8 @@
 
 Each line is one operation: a compiler that fused several of them might round once where C rounds twice. On GPUs
 Triton's kernels add up and digest instead, if they have the same bits there, which a process checks at first use.
+
+`elaswave doctor` says why a process has fallen back to these operations.
 """
 
 import ctypes

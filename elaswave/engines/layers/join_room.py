@@ -2,6 +2,18 @@
 
 They check that before they ask for a rank, so the members notice nothing of a join that is declined. Only this machine
 is checked: the members on others hand state over, and so need about as much as before, or less.
+
+A join needs about as much as the larger job. The members first free the previous version of their shards and snapshots,
+so they have one version in the old layout and one in the new. They free the old layout as soon as all have the new one,
+before the optimizer's step. With `snapshot.mode = "gradient"` that is a little more than a healthy step needs. A shard
+that is stepped on a GPU keeps both versions meanwhile, there and in pinned memory. `elaswave plan --lose` estimates the
+join that brings these ranks back: for a second node of two workers, with `--workers 4 --per-node 2 --lose 2 3`.
+
+New workers must leave the same reserve as a standby, in the machine and in its control groups. They look again every 2
+s, and are not restarted once they have given up. For activations, a new worker is expected to need what the members in
+its container take beyond the estimate; without such members, activations aren't counted. Nor is device memory. A
+standby isn't checked again, and a job that is paused for lack of workers takes every one. Only pipelines have this
+check.
 """
 
 import os

@@ -2,6 +2,10 @@
 
 The survivors restore the state in any case, if need be on the host, so that they can save it and survive a further
 failure. They wait between two steps, where a replacement joins as it always does.
+
+The growth is compared with the device memory that the steps have left free. Until the first step has shown its peak,
+only 2 % of a device count as free. A state that waits on the host takes 12 more bytes per parameter there. The job can
+be stopped while it waits.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""Allocates host memory for snapshots, which later steps reuse and other workers of the node can map."""
+"""Allocates host memory for snapshots, which later steps reuse and other workers of the node can map.
+
+From eight shards on, the buffers have room for the shards of one worker less, so that a recovery needn't pin new ones.
+They are pinned in pieces of 256 MiB, so that the driver delays no heartbeat for long.
+"""
 
 import mmap
 import os

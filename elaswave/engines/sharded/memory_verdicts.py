@@ -1,6 +1,17 @@
 """Decides what happens to a sharded job that is short of memory, and finds which option would fit (pure).
 
 Only a lower bound refuses a job. Warnings, advice and the choice of sums go by the expected peak.
+
+Every step after the first one reaches that bound. All workers decide alike, by the smallest device.
+
+- Exact sums don't fit, but compact ones do: an unedited script takes those, and any other is told to use them.
+- No sums fit on a device: an unedited script falls back, and any other is told how many shards it needs.
+- The snapshots don't fit on a machine, or within a container's or Slurm's limit: an unedited script falls back, and any
+  other is told how much they need, and whether fewer `snapshot.copies` fit.
+
+A run keeps its numerics: new workers and resumed runs take compact sums if it has begun with them, and never switch by
+themselves. Nor does a script for which `training.numerics` is set. Activations are not known here, so an unedited
+script that runs out of device memory in its first two steps falls back, too, sharded or not.
 """
 
 from bisect import bisect_left

@@ -3,6 +3,19 @@
 python -m elaswave.lab.bench.accelerator_parts attention|bits|copies|devices|frozen|learning|step CONTENDER
 python -m elaswave.lab.bench.accelerator_parts job KIND WORKERS COLLECTIVES SIZE
 python -m elaswave.lab.bench.accelerator_parts fsdp CONTENDER SIZE
+
+The parts check the following. With one GPU, the workers share it, and gloo takes the place of NCCL.
+
+- `bits`: training twice is bitwise identical; Triton's kernels match torch's; padded attention needs little memory.
+- `loop`, `layers`, `sharded`, `trainer`, `zero`: workers are killed, also while NCCL connects: nobody hangs, results
+  are identical, NCCL is used again, and a replacement takes the right GPU.
+- `backward`: the same for a kill in a backward pass of 1,500 launches, and with 95 % of the memory in use.
+- `sleep`: NCCL waits for a worker that sleeps 35 s.
+- `script`: `cudnn.benchmark` and a matrix product before `elaswave.join` change no result.
+- `frozen`: a step doesn't copy frozen 16-bit weights.
+- `learning`: `compact` numerics learn as well as `exact`.
+- `step`, `fsdp`: time and memory of a step, against plain torch and FSDP2.
+- `attention`, `copies`: the cost of deterministic attention, also with a mask; whether copies overlap with computation.
 """
 
 import json

@@ -1,4 +1,14 @@
-"""What a healthy step would cost on GPUs beside plain FSDP2 or DDP: the real code is recorded, and played back."""
+"""What a healthy step would cost on GPUs beside plain FSDP2 or DDP: the real code is recorded, and played back.
+
+A model trains for three steps on tensors without memory. Every kernel, copy, collective, wait and call of Python is
+recorded, and played back at the speeds that `--help` lists:
+
+    elaswave bench native --model 8B --workers 64 --batches 2 --network 25G
+    elaswave bench native --model 1B --whole --batch-size 1    # beside DDP
+    elaswave bench native --model 7B --trainer                 # beside the stock Trainer
+    elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
+    elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
+"""
 
 import argparse
 import json

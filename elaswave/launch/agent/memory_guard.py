@@ -2,6 +2,9 @@
 
 The kernel is told to kill standbys first. But Kubernetes kills a whole container when the kernel kills one process in
 it. So a thread ends the standbys before: the agent's own loop may be too slow, or wait for something else.
+
+The thread looks every 10 ms when little is free, so a very sudden peak may outrun it. A standby's `oom_score_adj` is
+1000 until it gets a rank.
 """
 
 import contextlib

@@ -5,6 +5,10 @@ entered the batch from outside: as a tensor, a number, or the choice of an opera
 So a running sum of losses, which reaches no gradient, doesn't count.
 
 torch doesn't see the arguments of kernels such as Triton's. What passes only through these looks like noise.
+
+After the warning about such a batch, the recording happens without `torch.compile`, in the next step and in steps 4, 8,
+16 and so on. A script with carried state is then refused as on a CPU, with its line. State remains a warning if it
+reaches the gradients only after the script has read a noisy number from the GPU.
 """
 
 import math

@@ -1,6 +1,11 @@
 """Measures what deterministic attention costs: a step's calls are counted, and some are timed with both kernels.
 
 The times are only told. Counting changes no kernel, and the timed calls have made-up tensors of the same layout.
+
+From torch 2.9 on, the main worker counts the fused calls of its sixth step, also masked ones and flash-attn's. The
+times never choose a kernel, as they differ between workers and runs. They don't cover other operations, torch's unfused
+`MATH` backend, or calls within a CUDA graph. For flex attention that the script wanted autotuned, its whole share of
+the step is told, as an upper bound.
 """
 
 import threading

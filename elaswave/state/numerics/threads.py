@@ -1,4 +1,7 @@
-"""Settings of torch without which two processes get different bits from the same computation."""
+"""Settings of torch without which two processes get different bits from the same computation.
+
+For transformers, `FLASH_ATTENTION_DETERMINISTIC=1` is set. torch reads cuBLAS's settings at the first matrix product.
+"""
 
 import ctypes
 import os

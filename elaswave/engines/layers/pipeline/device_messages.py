@@ -6,6 +6,15 @@ All share one communicator, on which a member's transfers run one after another.
 An aborted transfer looks complete, even to a receiver that knows of no failure yet. So a digest travels with each, and
 the host compares it before anything is computed from the tensors. As over the links, all that a stage has computed
 when a member is lost is right, and can be kept.
+
+A wrong digest counts as an error of NCCL. Until NCCL has formed, for the rest of an interrupted step, and with other
+`elasticity.collectives`, the tensors go through pinned host memory and the built-in transport, with the same bits. The
+report counts a step for NCCL only if that has carried its activations, too. If a straggler's new share needs other
+connections, NCCL forms again. The planner times messages only on the built-in transport, so it overrates their cost
+with NCCL.
+
+This has run only on a simulated accelerator, with a stand-in for NCCL whose sends block until they are received. The
+overlap's gain, and the cost of the digests, have not been measured.
 """
 
 from collections import deque

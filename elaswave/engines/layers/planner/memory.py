@@ -1,4 +1,23 @@
-"""Estimate the memory that each worker of a plan needs at the peak of a step on CPUs (pure)."""
+"""Estimate the memory that each worker of a plan needs at the peak of a step on CPUs (pure).
+
+With float32 and AdamW, these are the bytes per parameter, and their places with GPUs:
+
+- Weights: 4 on each worker that has the layer, on the device and on the host.
+- Exact gradient sums: 8 on each such worker, on the device. A tied embedding has weights and sums in both the first and
+  the last stage.
+- Optimizer shards: 24, on the device and on the host. These are two versions, so that a step can be rolled back.
+- Each snapshot: 28, for two versions on the host and the last gradient on the device; 16 with `snapshot.mode=gradient`.
+- A copy for checkpoints that are written during the training: 12, on the host.
+- Activations, and gradients that are not summed yet: by the schedule, on the device. They are counted for language
+  models whose shapes don't depend on the data; otherwise `plan` says that they are missing.
+
+A standby that takes a failed worker's place at once causes no peak. The planner gives a GPU only as many layers as fit;
+`planner.layers_gib` sets a lower limit.
+
+With `snapshot.mode = "gradient"`, the holders repeat the optimizer's step in place, and only a quarter of the bytes
+travel. With GPUs that moves the optimizer to the host, where it also runs if its results on the device depend on the
+sharding.
+"""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
