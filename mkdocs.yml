@@ -45,6 +45,7 @@ nav:
       - reports.md
       - recovery.md
       - dvfs.md
+      - continual.md
       - transformers.md
       - accelerate.md
       - lightning.md
@@ -72,7 +73,6 @@ nav:
       - tutorial.md
       - loop.md
       - sharded.md
-      - continual.md
       - repository/examples/README.md
   - Understand:
       - new_workers.md

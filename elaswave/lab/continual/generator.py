@@ -4,6 +4,21 @@ Paper: https://arxiv.org/abs/2308.10554. A generator is any module from latents 
 with the two methods of transformers' `CLIPModel` that `Encoder` names.
 
 Moments and relations couple the samples of a batch: the mean of several batches' losses is another objective.
+
+- `semantic_variations(encoder, tokens)` gives a `Wording`, whose `changes` lead from the first text to the second, and
+  to six variations of it.
+- `embed_images(encoder, pixel_values)` gives embeddings of length 1; an image's change is the difference of two.
+- `moment_loss(image_changes, text_changes, covariance)`: both should have the same mean direction and spread.
+- `relation_loss(before, after)`: images that were alike should stay so.
+- `reach_loss(image_changes, text_change, reach)`: a loss for each image that covers less than this share of the text's
+  change.
+
+`Restyling` adds these losses and EWC, with the weights of an `Objective`. Three things depart from the paper:
+
+- Moments are centred, because the printed ones make small generators collapse.
+- Nothing then says how far images should change, and they stop about half-way. The reach carries each of them further.
+- A generator soon finds faint patterns that only the encoder takes for the new style, and rounding decides which ones.
+  So the reach is that of images with `noise`, from torch's generator or from `Restyling(..., generator=)`.
 """
 
 import copy

@@ -3,6 +3,8 @@
 The square of a sum is not the sum of the squares. So the parts travel back through the stages, beside the gradients of
 the activations, and are added from the last use to the first, wherever the model is cut. The square belongs to the
 layer of the first use: it is kept or computed again with that layer's other gradients.
+
+While importances are measured, each sample therefore sends a tensor of that weight's size back through the stages.
 """
 
 from collections.abc import Mapping, Sequence
