@@ -70,7 +70,6 @@ nav:
       - monitoring.md
       - troubleshooting.md
   - Your own loop:
-      - tutorial.md
       - loop.md
       - sharded.md
       - repository/examples/README.md

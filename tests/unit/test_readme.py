@@ -1,4 +1,4 @@
-"""The scripts of the quickstart and the tutorial run as they stand, and the README leads a new user through both."""
+"""The scripts of the quickstart and of a loop run as they stand, and the README leads a new user through both."""
 
 import re
 import subprocess
@@ -16,7 +16,7 @@ def first_script(page: str) -> str:
 
 def test_bring_your_own_model(tmp_path: Path) -> None:
     script = tmp_path / "own.py"
-    script.write_text(first_script("docs/tutorial.md").replace("epochs=100", "epochs=5"))  # 100 give time for a kill
+    script.write_text(first_script("docs/loop.md").replace("epochs=100", "epochs=5"))  # 100 give time for a kill
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "step 40/40" in done.stderr
@@ -43,8 +43,8 @@ def test_the_first_pages_are_short_and_each_ends_with_a_link_to_the_next() -> No
             assert f"]({following}.md)" in page.partition("\n## Next\n")[2]
 
 
-def test_the_loop_of_the_readme_is_that_of_the_tutorial() -> None:
-    assert first_script("docs/tutorial.md").endswith(first_script("README.md"))
+def test_the_loop_of_the_readme_is_that_of_the_manual() -> None:
+    assert first_script("docs/loop.md").endswith(first_script("README.md"))
 
 
 def test_the_goodput_of_the_manual_follows_from_the_benchmarks() -> None:

@@ -1,4 +1,14 @@
-"""Batches by number, loaded in advance; of iterable data, each worker reads all, or only the shards that it needs."""
+"""Batches by number, loaded in advance; of iterable data, each worker reads all, or only the shards that it needs.
+
+The shards of a stream are distributed over lanes. Their number is the largest divisor of `batches_per_step` that
+doesn't exceed `num_shards`. With loader processes, `batches_per_step` is first multiplied by `num_workers`. A step's
+batches come from the lanes in turn, whichever worker reads them. The order of shards changes from pass to pass, also
+without a shuffle buffer. If a function in `map(batched=True)` draws random numbers, a worker that takes over a lane
+reads it from the start.
+
+Each lane restarts by itself. The job warns of that once: after its first step if the shards don't divide evenly among
+the lanes, and otherwise when one lane has restarted and another is more than a batch from its end.
+"""
 
 import copy
 import os

@@ -2,6 +2,8 @@
 
 A cache is a buffer that a batch replaces, and that isn't saved or gets another shape. If only the buffer were put back,
 the attributes would describe a cache that the next batch doesn't find.
+
+So the numbers and tensors that such a batch sets as attributes of that module take the first batch's values, too.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,9 @@
-"""Files that a script lets one worker write for all, and other work of the main worker."""
+"""Files that a script lets one worker write for all, and other work of the main worker.
+
+If each process gives `job.save` a folder of its own, such as a `TemporaryDirectory`, the file appears in all of them.
+With one path on several hosts, it appears where they share the storage. A resumed run can't get back a file whose
+folder was deleted: it says so, and leaves no older file in its place.
+"""
 
 import shutil
 from collections.abc import Callable, Mapping

@@ -3,6 +3,8 @@
 The last digits of a step depend on them, and on the run's attention, whose name travels with them.
 So a script that loads such a file, and only says how many steps are done, goes on with the bits of a run without
 a stop.
+
+The scales are in the first parameter group.
 """
 
 import json
