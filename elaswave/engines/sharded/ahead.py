@@ -5,6 +5,26 @@ back to the snapshot before, and the pending step is recomputed. Its code has ru
 is told that it is the main worker then, and afterwards the script's variables are put forward to what they were.
 
 A step waits for its snapshot unless it is known to be an ordinary one that the script can repeat.
+
+These steps wait:
+
+- All steps on CPUs or with offloaded shards.
+- All steps under Accelerate and Fabric, and those of TRL's trainers that generate.
+- All steps of a loop that can't be restored: one that calls `next`, has `enumerate` or `zip` around `job.steps`,
+  advances an iterator of its own, changes large tensors that aren't kept, or uses `step.once`. So do those with another
+  `elasticity.script_state` than `share`.
+- The last step of an epoch or a loop, a repeated step, and one after which workers join or leave.
+- A step that evaluates, saves, or calls `job.on_main`; and one that calls a collective after it has asked `is_main`.
+- A step that changes sharded tensors before its batches have ended. That discards the pending snapshot, as the digest
+  of its chunks shows.
+
+In a recomputed step, the Trainer's `is_world_process_zero` is false, too. `step.log`, and the logs of Lightning,
+torchtitan and Automodel, have the step once. Iterable data gives the same batches, which each worker keeps for one more
+step. A clock shows another time; if that changes the weights, the job warns.
+
+A `break` at the top of a step waits for the snapshot before the code after the loop runs. If a worker fails just then,
+the others save the step before, and the job restarts from it. If a step changes weights and then breaks before its
+batches, the last checkpoint has that change. An error that ends the job during the batches of step 8 saves step 6.
 """
 
 import math

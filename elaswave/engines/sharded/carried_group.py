@@ -2,6 +2,15 @@
 
 That backend only moves bytes. Each worker then adds in order of rank, as the built-in transport does, so the
 bits are the same with NCCL and without it, whichever GPUs a group has.
+
+A script's collectives may be among all workers, the shards, the replicas or all data-parallel ranks. The report counts
+a step for NCCL only if no collective of a GPU's tensors has passed through the host.
+
+- After a collective of floats in a batch, the host goes on. An asynchronous one, as all of DTensor's are, runs in a
+  stream of its own.
+- For one of integers, or outside of batches, the host waits, because an aborted collective leaves arbitrary bytes.
+- `isend` and `irecv` within a model-parallel group, in a batch, are launched together at the first wait for one.
+- Any other `send` and `recv` copies the tensor through the host's memory.
 """
 
 from collections.abc import Callable, Sequence

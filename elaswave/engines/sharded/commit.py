@@ -1,4 +1,8 @@
-"""Commits a step: the workers digest their new shards, exchange reports, and publish a snapshot."""
+"""Commits a step: the workers digest their new shards, exchange reports, and publish a snapshot.
+
+In a whole step, the host waits for its GPU three times, and the workers agree five times. Between nodes there is one
+more of each. With `CPUOffloadPolicy`, the step waits for snapshots between hosts.
+"""
 
 from collections.abc import Mapping
 from dataclasses import replace

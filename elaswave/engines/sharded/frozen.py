@@ -5,6 +5,9 @@ the script has changed one, which then gets snapshots like any other tensor. Whe
 digests of what the workers read must add up to those that the job began with.
 
 Parameters are known by their numbers among those of all units.
+
+A recovery must have read the files within `elasticity.collective_timeout_s`. A worker whose files differ leaves the
+job; if those of all workers differ, the job ends. With model-parallel groups, frozen weights get snapshots.
 """
 
 import math

@@ -1,4 +1,9 @@
-"""Arranges the workers of a job in replicas, shards and model-parallel groups (pure)."""
+"""Arranges the workers of a job in replicas, shards and model-parallel groups (pure).
+
+A model-parallel group has as many workers as the least common multiple of `tp * cp` and `ep`. With context or expert
+parallelism, a group gets consecutive batches; if a step lacks some, their workers repeat one with a weight of zero. A
+standby then builds its model only when it has a rank, as scripts remember their place in a group.
+"""
 
 import math
 from collections import Counter

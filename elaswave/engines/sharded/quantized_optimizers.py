@@ -3,6 +3,9 @@
 Blocks span the shards of several workers, so `unsharded_steps` steps whole parameters, with the bits of one process. No
 trial would tell that: these optimizers quantize only large parameters. Between steps the codes are sharded like their
 parameter, and every worker has the scales of all blocks.
+
+Each moment takes a sharded byte per weight, and the scales take 1/32 byte per weight, or 1/16 with 4 bits. Nothing is
+paged. torchao's state resumes only with a sharded model.
 """
 
 import sys

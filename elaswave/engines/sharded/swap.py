@@ -3,6 +3,9 @@
 The survivors wait in their recovery until it has replayed the past steps. It gets its shard before the step, as any new
 worker does, and the script's values at the next place that all have in common: the loop over the batches if the others
 are in that, and otherwise the start of the repeated step.
+
+On CPUs, survivors with shards of 16 MB or more wait about two step times for it, which saves resharding twice. They
+don't wait if the script has called a collective before the step's batches.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

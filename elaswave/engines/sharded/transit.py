@@ -3,6 +3,8 @@
 Only the stream that computes reads the script's tensors: it copies each chunk into a staging buffer (a stage), and
 other streams take it from there. So nothing races with a write of the script, and the digest of the stages is that of
 the bytes that arrive.
+
+The stages take 2 to 4 % of a shard of several gigabytes.
 """
 
 from collections.abc import Mapping, Sequence

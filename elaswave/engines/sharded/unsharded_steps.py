@@ -2,6 +2,14 @@
 
 The workers send it their shards of the weights, the gradient and the optimizer's state. It steps them with the script's
 own optimizer, and sends the new shards back. Between steps all is sharded, so snapshots and checkpoints cover it.
+
+`job.keep` tries the optimizer on small parameters, to see what it needs; a refusal says what that trial has observed.
+An elementwise optimizer steps each worker's shard instead. Fused AdamW on a CPU takes this path, too, because its
+rounding depends on an element's position. Results are bitwise identical to those of one process.
+
+A worker holds its parameters whole meanwhile. In a rechecked step, three workers step each parameter and vote. State
+with the shape of its parameter is sharded, also if the constructor makes it, as Adagrad's does. Every worker has the
+rest, such as Adafactor's factors. Hooks see the sharded model.
 """
 
 import heapq
