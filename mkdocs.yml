@@ -63,8 +63,6 @@ nav:
       - parity.md
   - Operate:
       - doctor.md
-      - starting.md
-      - clusters.md
       - devices.md
       - checkpoints.md
       - monitoring.md

@@ -117,7 +117,7 @@ class Elasticity(Section):
     script that has a worker for each rank. There and on GPUs, at most a new worker's first step is checked."""
     bind: str = "127.0.0.1"
     """Address on which this node listens. Unless you set it, a job with several hosts
-    [chooses one](clusters.md#which-network-the-workers-use)."""
+    [chooses one](running.md#which-network-the-workers-use)."""
     monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""
     """HOST:PORT at which one agent per host serves the run as a web page, with metrics for Prometheus; empty: none."""
     tls_certificate: str = ""

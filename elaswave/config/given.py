@@ -1,4 +1,53 @@
-"""Settings that were given to a launcher, or stand among the arguments of a script."""
+"""Settings that were given to a launcher, or stand among the arguments of a script.
+
+## Environment variables
+
+These are for what must be known before a config is read. Set them for `torchrun` or `elaswave`, on every node.
+
+- `ELASWAVE_SECRET`: the job's [secret](guarantees.md#security), at least 16 bytes. By default it is in
+  `ELASWAVE_SECRET_FILE`, `~/.config/elaswave/secret`, which is made on first use.
+- `ELASWAVE_RUNS`: the parent of run folders, unless `--runs` or `run.folder` names one; default `runs`.
+- `ELASWAVE_SETTINGS`: any settings, as on a command line; they override the script's.
+- `ELASWAVE_CHECKPOINT_EVERY_STEPS`, `ELASWAVE_CHECKPOINT_KEEP`, `ELASWAVE_CHECKPOINT_FOLDER`,
+  `ELASWAVE_CHECKPOINT_RESUME`: these settings, where the script leaves the default. Plain `python train.py` then saves
+  in `runs/train-checkpoints/`.
+- `ELASWAVE_SPARES`: hot standbys per node; overrides `elasticity.spares`.
+- `ELASWAVE_SPARE_DELAY_S`: the delay after a membership change until a new standby starts from the script's first line;
+  default 3.
+- `ELASWAVE_WORKERS`: the number of workers whose global batch a Trainer, Accelerate or Lightning computes; by default
+  the number at the start.
+- `ELASWAVE_WORKERS_PER_NODE`: in place of `--nproc-per-node`, if torchrun is not started by its command line.
+- `ELASWAVE_MAY_DIFFER`: arguments that [may differ](running.md#checks-before-joining) between workers, such as
+  `--tag,--shard-dir`; `script` for the script itself.
+- `ELASWAVE_OWN_PROCESSES=1`: an [unedited script](unedited.md) restarts as a whole, whatever framework it uses.
+- `ELASWAVE_FALLBACK=0`: without that variable, a script that would [fall back](unedited.md#falling-back) to restarts
+  ends with an error.
+- `ELASWAVE_RESUME_ARGS`: the arguments with which such a script [resumes](unedited.md#resuming); `--resume-args`
+  overrides it.
+- `ELASWAVE_RESUME_CHECK=0`: such a script may restart [without loading its
+  checkpoint](unedited.md#the-check-after-a-restart).
+- `ELASWAVE_ATOMIC_SAVE=0`: its `torch.save` writes [in place](unedited.md#complete-files).
+- `ELASWAVE_REPLAY_EVERY_OPERATION=1`: a [replay](new_workers.md) runs all steps, and computes a batch in each.
+- `ELASWAVE_FORK_SERVER=0`: start an interpreter for every worker.
+- `ELASWAVE_FORCE_SUPERVISE=1`: keep torchrun's own agent, and give each worker a supervisor process.
+- `ELASWAVE_UNDERSTUDY_ON_HOST`: accepted, without effect.
+
+ElasWave also follows `OMP_NUM_THREADS` (`elaswave run` sets 1, as torchrun does), `CUDA_VISIBLE_DEVICES`,
+`WANDB_RUN_ID`, [`NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME`](running.md#which-network-the-workers-use), `OTEL_*`
+and, for cached tokens, `XDG_CACHE_HOME`.
+
+### For your script to read
+
+- `ELASWAVE_RUN_FOLDER`: the folder of this run.
+- `ELASWAVE_SPARE`: `1` in a process that was started as a standby.
+- `RANK`, `LOCAL_RANK`, `WORLD_SIZE`: as at the start; `job.rank` and `job.size` are current. An elastic framework must
+  not find `LOCAL_RANK`, as it would make a process group. So only an unedited script's own code sees it, and no
+  installed library or child process. `RANK` and `LOCAL_RANK` become 0 in a worker that becomes the main one. With
+  torchrun's `--virtual-local-rank`, `LOCAL_RANK` is always 0.
+
+Agents set all other `ELASWAVE_` variables. Remove `ELASWAVE_NODE_SOCKET` for a child process that must not join the
+job.
+"""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

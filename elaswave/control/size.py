@@ -1,4 +1,13 @@
-"""The largest job that is supported: what `elaswave bench growth --parts control` has run (pure)."""
+"""The largest job that is supported: what `elaswave bench growth --parts control` has run (pure).
+
+If the lower end of `--nnodes`, with `--nproc-per-node`, exceeds the limit, every agent ends before it starts a worker.
+A running job refuses a node that would take it beyond the limit, and continues. The simulator and the playback accept
+any size, and mark those that a real job may not have.
+
+The coordinator has one connection to each node; if its hard limit of open files is too low for that, the job ends at
+its start. Agents and workers raise their soft limit to the hard one, up to 65,536. A worker that has no file left for a
+link ends with an error that names the limit.
+"""
 
 SUPPORTED_WORKERS = 4096
 SUPPORTED_NODES = 512

@@ -1,4 +1,9 @@
-"""Graceful exits for every engine: single members leave, or all end the job together."""
+"""Graceful exits for every engine: single members leave, or all end the job together.
+
+After a `break`, all workers stop at the last committed step, and the code after the loop runs with the trained weights.
+It doesn't run on workers that have left early, or on unused spares. Outside CPython, the job ends only with its `with`
+block.
+"""
 
 import dis
 import os

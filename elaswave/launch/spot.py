@@ -1,4 +1,7 @@
-"""Asks a cloud's metadata service whether this spot machine is about to be taken back."""
+"""Asks a cloud's metadata service whether this spot machine is about to be taken back.
+
+Azure's first answer may take two minutes.
+"""
 
 import json
 import threading

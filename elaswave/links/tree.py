@@ -2,6 +2,18 @@
 
 Every subtree has consecutive ranks, of which its root has the first. So whatever is merged on the way up stays in order
 of rank. A group of up to `CHILDREN_MAX` + 1 members is a star around its first one.
+
+Up to 16 workers all have links to each other. In a larger job, a link stays until one of its workers ends, and
+gradients and weights travel through a process group. Most other messages follow the tree, in which each worker has up
+to eight children. Along it the workers agree, join, wait for the main worker, and send it the shards of a model that it
+saves. Barriers and collectives after a training use it too, also when workers have failed. Large tensors that a script
+gathers travel in a ring. A worker gets further links in these cases:
+
+- After a failure, it fetches its new shards or layers from all that hold a part of them.
+- It asks the main worker directly if its neighbour in the tree has not asked within 20 s.
+- A sharded script's own `reduce_scatter` connects every two workers. So does its `all_reduce` of more than 32 KiB, if
+  the tensors of all workers together exceed 16 MiB.
+- A job without NCCL or gloo, as on CPUs by default, sums its gradients over links between every two workers.
 """
 
 from collections.abc import Mapping

@@ -25,9 +25,10 @@ from elaswave.base.patches import declared_patches
 from elaswave.base.releases import TESTED
 from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
-from elaswave.config import Config
+from elaswave.config import Config, given
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.faults.trace import TraceReplay
+from elaswave.launch.agent import torchrun_flags
 from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
@@ -47,23 +48,15 @@ ELASWAVE_SETTINGS="--checkpoint.every_steps 50" torchrun ... train.py
 
 Spares start before the script, so its config can't set their number: use `elaswave run --spares 2`, or
 `--rdzv-conf=spares=2` with torchrun. Invalid settings are refused before anything starts. What must be known before a
-config is read has [environment variables](starting.md#environment-variables).
+config is read has [environment variables](#environment-variables).
 """
 
 
 SCENARIOS_HEAD = """# Scenarios
 
 A scenario is a TOML file with a list of faults, for the option `--faults` of `elaswave launch` and `elaswave run`, and
-for `elaswave inject` ([fault injection](faults.md)).
+for `elaswave inject` ([how to write one](faults.md#write-a-scenario)).
 [`configs/faults/`](../configs/README.md) has one of every kind.
-
-```toml
-[[fault]]
-what = "slow"
-ranks = [3]
-step = 40
-factor = 2.5
-```
 
 With a `phase`, the victim causes the fault itself, exactly at that point. Without one, the launcher causes it once
 the step before `step` is committed. So that short steps don't outrun it, the victim waits for it before `reduce`, for
@@ -96,11 +89,12 @@ italics are optional. Ignore unknown kinds and fields: later releases may add so
 
 
 def settings_page() -> str:
-    """Every section of the settings with its keys."""
+    """Every section of the settings with its keys; then torchrun's options, and the environment variables."""
     parts = [HEAD]
     for name, field in Config.model_fields.items():
         section = field.annotation
         parts.append(f"## [{name}]\n\n{inspect.cleandoc(section.__doc__)}\n\n{_table(section)}")
+    parts += ["".join(module.__doc__.partition("## ")[1:]) for module in (torchrun_flags, given)]
     return re.sub(r"docs/(\w+\.md)(#[\w-]+)?", r"[\1](\1\2)", "\n".join(parts))
 
 

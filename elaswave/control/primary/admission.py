@@ -1,4 +1,14 @@
-"""Decides whom a primary refuses or delays: nodes beyond the limit or not ready, incompatible and late workers."""
+"""Decides whom a primary refuses or delays: nodes beyond the limit or not ready, incompatible and late workers.
+
+A node with `--nnodes=1` never joins another, and `elaswave launch` takes up to 512 nodes; if it lacks workers, it
+prints the command that adds one. A failed node can be replaced once its failure is certain (`elasticity.suspicion_s`),
+and one that has left at once. A node that was cut off never starts a job of its own, and exits with 1 if the job is
+gone.
+
+A new node's workers join together, so the work is shared out only once. The first that is ready waits up to 30 s for
+those that are still starting. A replacement on a node of the job never waits for others, nor does any worker while the
+job has too few. `ranks 2-3 joined` is printed once these workers have the state and train.
+"""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace

@@ -8,6 +8,11 @@ used an accelerator. Then the agent starts the worker itself.
 If the agent's own environment is that of the workers, the fork server is a fork of the agent, which has imported torch.
 Otherwise, for example with a plain torchrun, it is a new process. It outlives an agent that was killed for a moment, to
 end what the workers have started: they die with the agent, but their own processes don't.
+
+A forked worker sees the same arguments, environment, folder and random numbers as a new process. A worker also gets its
+own interpreter if the script's name doesn't end in `.py`, with torchrun's `--no-python`, or with
+`ELASWAVE_FORK_SERVER=0`. Lightning reads its rank on import, so each worker imports it. Imports that take more than 10
+s are logged.
 """
 
 import atexit

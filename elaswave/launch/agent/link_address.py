@@ -1,4 +1,16 @@
-"""The address at which a node's workers listen, and which they announce to all others."""
+"""The address at which a node's workers listen, and which they announce to all others.
+
+With a torch that lacks NCCL, gloo's variable comes first. If several interfaces match, the node takes the one that
+leads to the endpoint, or else the first. If it has to choose among several without a variable, it logs which.
+
+- `NCCL_SOCKET_IFNAME=ib,eth` names the interfaces whose names begin with `ib` or `eth`.
+- `NCCL_SOCKET_IFNAME==eth1` names `eth1`, and not `eth10`.
+- `NCCL_SOCKET_IFNAME=^lo,docker` and `^=eth1` name all others.
+- `GLOO_SOCKET_IFNAME=eth0,eth1` names exactly these.
+
+A variable that names no usable interface gets a warning. Only `elasticity.bind` can choose loopback, and a job refuses
+a worker that would announce it to another host. A job of one node, or with a loopback endpoint, ignores both variables.
+"""
 
 import ipaddress
 import socket
