@@ -2,6 +2,11 @@
 
 No worker waits for the parts of the others, so none can tell alone, and a listing of the folder may be old. The reports
 travel with those of each step. They tell a state and not an event, so a step that is repeated decides again.
+
+Workers write their parts to a folder that belongs to this one save. When all parts are written, one worker waits until
+it sees them, checks that they cover every tensor, and only then gives the checkpoint its name. A writer that sees all
+parts right away does that at once. What a killed save leaves behind is never used, and is deleted with a later
+checkpoint. In place of an interrupted save, the job saves the next step at which no worker is still writing.
 """
 
 from collections import Counter

@@ -3,6 +3,9 @@
 runs/<utc>-<name>/{config.json, began, events/*.jsonl}
 runs/<utc>-<name>-training-2/     a script's second training
 runs/latest -> the newest
+
+A run's name has its start, but never an earlier time than another run of that name in the same parent folder. So the
+hosts' clocks may differ.
 """
 
 import calendar

@@ -4,6 +4,17 @@ Each job writes only a file of its own, `<number>-<job>`, and the largest name i
 that file. Another job watches it: if it changes, the owner lives. If it doesn't for a while, by the watcher's clock, or
 names only processes that are dead, the watcher takes the next number. So the number is a fencing token: an owner that
 was only frozen finds a larger one when it is about to publish or delete something.
+
+The files are in `.elaswave-owner/`. The watcher waits 15 s, 40 s for an object store, and 80 s on a FUSE mount. It
+doesn't wait if the owner was stopped, or was killed and had all its workers on the watcher's machine and in its
+container.
+
+A job also owns the Trainer's `output_dir`, the `dirpath` of Lightning's `ModelCheckpoint` (jobs with different
+`filename` may share it), Accelerate's automatically named checkpoints, and those of torchtitan and NeMo Automodel.
+Scripts often list these folders, so the owner's file lies beside them, as in `.out.elaswave-owner/` for `out/`, unless
+the folder is a mount point or its parent is read-only. A framework that is frozen in the midst of a save may finish the
+files of that save. Other paths that a script names, and the folders of scripts that fall back to restarts, have no
+owner.
 """
 
 import json

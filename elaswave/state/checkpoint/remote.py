@@ -2,6 +2,9 @@
 
 A store can be unreachable for a while. `is_file` and `is_dir` of a remote path then say no, which would make a job
 start over or delete good checkpoints, so listings go through this module, which raises.
+
+Each writer sends its tensors in one stream, without a copy in `TMPDIR`. A checkpoint is complete once it has its
+`elaswave.json`.
 """
 
 import os
