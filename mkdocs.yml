@@ -62,7 +62,6 @@ nav:
       - evaluation.md
       - parity.md
   - Operate:
-      - doctor.md
       - devices.md
       - checkpoints.md
       - monitoring.md

@@ -1,4 +1,10 @@
-"""What `elaswave doctor` does on NVIDIA GPUs: it describes them, and tries NCCL and its abort in a small job."""
+"""What `elaswave doctor` does on NVIDIA GPUs: it describes them, and tries NCCL and its abort in a small job.
+
+That job uses all GPUs, or `--workers`. For the row `NCCL job`, NCCL must form and pass its probation. For `NCCL abort`,
+a worker is killed while the others wait in a reduction; these must keep their processes, and NCCL must pass again with
+the replacement. `report.json` is written also without a script. It adds the GPUs' models, their topology from
+`nvidia-smi topo -m`, the releases of the driver, CUDA and NCCL, and NCCL's variables.
+"""
 
 import contextlib
 import os

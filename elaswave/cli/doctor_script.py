@@ -1,4 +1,25 @@
-"""`elaswave doctor SCRIPT`: runs a script's first steps under torchrun, under elaswave, and with workers killed."""
+"""`elaswave doctor SCRIPT`: runs a script's first steps under torchrun, under elaswave, and with workers killed.
+
+The runs under elaswave are forks of one process that has imported the script's libraries, unless the script's name
+lacks `.py`. If the first weights or any numbers differ, torchrun runs once more, to show what the script itself leaves
+to chance. The last worker is killed after a third of the updates.
+
+A new main worker may run the script from its first line, while the job's own checkpoint is on the disk. To test that,
+the second run trains on until the script has written a checkpoint, and then for 12 more updates. The fifth run goes as
+far, and loses its main worker two steps after a checkpoint; `elasticity.min_workers` makes the others wait for the
+replacement. A checkpoint is any file in the format of `torch.save` or safetensors that the script writes after its
+first update, except in temporary folders and object stores. The second run stops earlier:
+
+- after 2,000 updates without a checkpoint, or when the further updates have taken a tenth of `--timeout`;
+- when the training is over, or the script has left the outermost loop around it;
+- when Python code connects to another host.
+
+Without a checkpoint, the main worker is killed within the first 12 updates. A script with at most 12 updates runs to
+its end, and an error there is a problem.
+
+The table's steps are calls of a `torch.optim.Optimizer` outside of `torch.compile`. Only the rows about kills and the
+end count the job's steps, which are more if the script itself steps its optimizer every n batches.
+"""
 
 import json
 import os

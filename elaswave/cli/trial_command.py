@@ -1,4 +1,13 @@
-"""Finds the script that the workers of a toolkit's command run, for `elaswave doctor COMMAND`."""
+"""Finds the script that the workers of a toolkit's command run, for `elaswave doctor COMMAND`.
+
+A command is any executable file whose name doesn't end in `.py`, also a shell script.
+
+- If it calls torchrun, the script of its first call is tried, with the arguments, variables, working folder and files
+  that the command has prepared. Other options of torchrun, and what the command does afterwards, are left out.
+- If it begins to train itself, or is a Python file that ends before that, the command itself runs in each worker.
+- If it starts a single Python script that trains, that script is tried.
+- If it uses another launcher or another Python environment, `doctor` says why it tries nothing, and ends with status 2.
+"""
 
 import ast
 import contextlib

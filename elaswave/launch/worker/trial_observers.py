@@ -4,6 +4,17 @@ The same code runs under stock torchrun, so it uses only what the frameworks sho
 Trainers, and the script's own calls for Accelerate and Fabric.
 
 Importing this module must not import torch.
+
+- The Trainer: `state.max_steps`, the `loss` that it logs in every step of a trial, and its metrics without those of
+  speed.
+- Lightning: `estimated_stepping_batches`, and all that `self.log` gives to callbacks in the training, in the sanity
+  check and in validations.
+- Accelerate and Fabric: `len()` of the prepared training loader, but not the number of epochs; what the script gives to
+  `backward`; and the results of `gather`, `gather_for_metrics`, `all_gather`, `reduce` and `all_reduce`.
+
+Such a collective belongs to an evaluation if it is called under `torch.no_grad()`, or with all prepared models in
+`eval()` mode. For each such line, the mean magnitude of its results and the number of gathered elements are compared.
+Of gathered integers, only the number counts. What the script prints or gives to `log` is not read.
 """
 
 import json

@@ -1,4 +1,9 @@
-"""A run on a terminal: the progress of `launch` and of workers."""
+"""A run on a terminal: the progress of `launch` and of workers.
+
+From a script's second loop on, a progress line says `step 37 (loop 3 ends at 45)`, and the time left is that of the
+loop. If the script has loaded a framework's own checkpoint, as with Accelerate's `load_state()`, the lines count the
+steps of this run.
+"""
 
 import shutil
 import sys

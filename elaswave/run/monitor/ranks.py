@@ -1,4 +1,8 @@
-"""What the state of a run knows of each agent and each rank."""
+"""What the state of a run knows of each agent and each rank.
+
+`top`, the page and the metrics count a new worker from its first step, and `top` shows it as joining before. They count
+a spare only while its node has a worker in the job. The report lists the survivors' lines about a wait as `wait`.
+"""
 
 from dataclasses import dataclass
 
