@@ -46,12 +46,15 @@ nav:
       - recovery.md
       - dvfs.md
       - continual.md
+  - Your own loop:
+      - loop.md
+      - sharded.md
+      - repository/examples/README.md
+  - Frameworks:
       - transformers.md
       - accelerate.md
       - lightning.md
-      - running.md
       - differences.md
-  - Frameworks:
       - unedited.md
       - fsdp.md
       - deepspeed.md
@@ -62,19 +65,16 @@ nav:
       - evaluation.md
       - parity.md
   - Operate:
-      - devices.md
+      - running.md
       - checkpoints.md
+      - devices.md
       - monitoring.md
       - troubleshooting.md
-  - Your own loop:
-      - loop.md
-      - sharded.md
-      - repository/examples/README.md
   - Understand:
+      - guarantees.md
       - new_workers.md
       - shrinking.md
       - wrong_results.md
-      - guarantees.md
       - benchmarks.md
   - Reference:
       - api.md
