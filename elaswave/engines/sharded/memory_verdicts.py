@@ -2,7 +2,7 @@
 
 Only a lower bound refuses a job. Warnings, advice and the choice of sums go by the expected peak.
 
-Every step after the first one reaches that bound. All workers decide alike, by the smallest device.
+Every step after the first one reaches the lower bound. All workers decide alike, by the smallest device.
 
 - Exact sums don't fit, but compact ones do: an unedited script takes those, and any other is told to use them.
 - No sums fit on a device: an unedited script falls back, and any other is told how many shards it needs.

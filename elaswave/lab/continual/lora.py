@@ -3,9 +3,9 @@
 The penalty is strength * sum of importance * (scaling * B A)^2, over the elements of each adapted matrix. That is EWC
 of the merged weights, so importances belong to the frozen matrices. Holding A and B themselves is another penalty.
 
-It takes a float32 number for each adapted weight. If the model is sharded, so are these, and each step gathers them.
-Each `measure` anchors the product where it is, so further tasks, trained adapters and PiSSA work, too. The adapters of
-configs are in `engines/layers/models/build.py`.
+The method takes a float32 number for each adapted weight. If the model is sharded, so are these, and each step gathers
+them. Each `measure` anchors the product where it is, so further tasks, trained adapters and PiSSA work, too. The
+adapters of configs are in `engines/layers/models/build.py`.
 """
 
 import math

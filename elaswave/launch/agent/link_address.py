@@ -8,8 +8,9 @@ leads to the endpoint, or else the first. If it has to choose among several with
 - `NCCL_SOCKET_IFNAME=^lo,docker` and `^=eth1` name all others.
 - `GLOO_SOCKET_IFNAME=eth0,eth1` names exactly these.
 
-A variable that names no usable interface gets a warning. Only `elasticity.bind` can choose loopback, and a job refuses
-a worker that would announce it to another host. A job of one node, or with a loopback endpoint, ignores both variables.
+A variable that names no usable interface gets a warning. The variables, `--local-addr` and the routes pass over
+loopback, and a job refuses a worker that would announce loopback to another host. A job of one node, or with a loopback
+endpoint, ignores both variables.
 """
 
 import ipaddress

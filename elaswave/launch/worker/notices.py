@@ -4,10 +4,10 @@ Clusters send SIGTERM to every process of a job, and some terminals SIGINT. If t
 be lost. A second signal ends the worker at once, and so does the first one before the worker is a member. At the time
 limit of a job Slurm sends SIGTERM twice in a row (`_rpc_timelimit` in its src/slurmd/slurmd/req.c): that counts as one.
 
-That holds for signals within 2 s, but not for Ctrl-C. A script that catches the `KeyboardInterrupt` can still use
-`job.save` and `job.is_main`, but not `job.share` or further steps. After the training, Ctrl-C interrupts at once. A job
-that waits for workers exits at once. Plain `python train.py` saves its step if checkpoints are on, and otherwise exits
-at once. SIGHUP stops a job, too, except under `nohup`.
+Two signals within 2 s count as one, except for a second Ctrl-C. A script that catches the `KeyboardInterrupt` can still
+use `job.save` and `job.is_main`, but not `job.share` or further steps. After the training, Ctrl-C interrupts at once. A
+job that waits for workers exits at once. Plain `python train.py` saves its step if checkpoints are on, and otherwise
+exits at once. SIGHUP stops a job, too, except under `nohup`.
 """
 
 import errno

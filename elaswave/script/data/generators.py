@@ -4,8 +4,9 @@ A generator that goes on from batch to batch would give a batch other numbers on
 ones. So within a batch it is seeded by the batch's position and by the path that leads to it. Afterwards it gets its
 state back: what the script draws between the steps doesn't depend on the batches that a worker has had.
 
-That holds in a transform, a sampler, a closure or a variable. Two generators with the same state draw the same numbers,
-as for an image and its mask. Attributes of a module or of the loader's dataset are seeded between steps, too.
+Generators are found in a transform, a sampler, a closure or a variable. Two generators with the same state draw the
+same numbers, as for an image and its mask. Attributes of a module or of the loader's dataset are seeded between steps,
+too.
 """
 
 import gc

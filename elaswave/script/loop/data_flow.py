@@ -6,9 +6,9 @@ So a running sum of losses, which reaches no gradient, doesn't count.
 
 torch doesn't see the arguments of kernels such as Triton's. What passes only through these looks like noise.
 
-After the warning about such a batch, the recording happens without `torch.compile`, in the next step and in steps 4, 8,
-16 and so on. A script with carried state is then refused as on a CPU, with its line. State remains a warning if it
-reaches the gradients only after the script has read a noisy number from the GPU.
+After the warning about a batch with different gradients, the recording happens without `torch.compile`, in the next
+step and in steps 4, 8, 16 and so on. A script with carried state is then refused as on a CPU, with its line. State
+remains a warning if it reaches the gradients only after the script has read a noisy number from the GPU.
 """
 
 import math

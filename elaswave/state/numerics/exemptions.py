@@ -3,7 +3,7 @@
 torch's `warn_only` would do that, but it also takes attention's kernels that are not deterministic, in every script.
 So the mode stays strict, and a call that it refuses is repeated outside of it.
 
-That needs torch 2.9. An operation that is not of torch, torchvision or flash-attn still raises an error.
+The exemption needs torch 2.9. An operation that is not of torch, torchvision or flash-attn still raises an error.
 """
 
 import threading
