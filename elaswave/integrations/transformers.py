@@ -463,6 +463,8 @@ class Elastic(_AnyTrainer):
             ShardedRuntime(self.__job).wait_for_saves()
         if self.__job is not None:
             self.__runtime.confirm_owner()  # the Trainer may delete all but the best checkpoint
+            self.__progress.resume()  # a run may have resumed after its last step
+            self.__runtime.keep_last_state(self.__progress)
         return super()._finalize_training(*args, **more)
 
     def store_flos(self) -> None:

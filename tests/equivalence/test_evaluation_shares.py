@@ -243,11 +243,11 @@ def stream_script(tmp_path) -> str:
 
 @slow
 def test_a_stream_whose_order_differs_between_ranks_has_every_row_once_also_after_a_resume(stream_script, tmp_path):
-    """A share that is lost after the training is an error."""
+    """If a share is lost after the training, all workers restart."""
     settings = "--checkpoint.every_steps=3 --checkpoint.keep=9"
-    output = run(tmp_path / "first", stream_script, fails=True, KILL_LAST="1", ELASWAVE_SETTINGS=settings)
-    assert "lacks the share of a rank that has failed after the training" in output
-    assert results_in(output) == {key: rows for key, rows in EVERY_ROW_ONCE.items() if key != "last"}
+    output = run(tmp_path / "first", stream_script, KILL_LAST="1", ELASWAVE_SETTINGS=settings)
+    assert "needs a rank that has failed after the training" in output
+    assert results_in(output) == EVERY_ROW_ONCE
     (checkpoint,) = tmp_path.glob("first/runs/latest/checkpoints/step-*3")
     resumed = results_in(run(tmp_path / "again", stream_script, ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}"))
     assert resumed | {"epoch 0": EVERY_ROW_ONCE["epoch 0"]} == EVERY_ROW_ONCE

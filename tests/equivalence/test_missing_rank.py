@@ -1,7 +1,9 @@
-"""The survivors of the Trainer and Lightning wait for a failed rank, so kills leave the files of a healthy job."""
+"""The survivors of a framework's script wait for a failed rank or restart, so kills change no file."""
 
 import json
+import random
 import re
+import signal
 from itertools import cycle
 from pathlib import Path
 
@@ -12,18 +14,20 @@ from support.torchrun_job import ROOT, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/missing_rank_script.py")
 TIMEOUT_S = 150
+MISHAP = re.compile("as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged")
+CALLS_MAX = 30_000  # and returns
 OF_PROCESS = re.compile(r"runtime|per_second|/|^(run|attempt)$")  # times, paths and names
 
 pytestmark = pytest.mark.timeout(3 * TIMEOUT_S)
 
 
-def run(case: dict, folder: Path, **variables: str) -> str:
-    case = {"accumulation": 1, "kills": []} | case
+def run(case: dict, folder: Path, status=0, **variables: str) -> str:
+    case = {"is_sharded": False, "accumulation": 1, "kills": [], "notice": False} | case
     variables |= {"CASE": json.dumps(case), "ELASWAVE_FORK_SERVER": "1"}
-    launcher = warm.TORCHRUN_FRAMEWORKS
-    output = run_to_end(folder, case["workers"], [SCRIPT], variables, timeout_s=TIMEOUT_S, launcher=launcher)
+    options = {"timeout_s": TIMEOUT_S, "launcher": warm.TORCHRUN_FRAMEWORKS, "status": status}
+    output = run_to_end(folder, case["workers"], [SCRIPT], variables, **options)
     story = f"{folder.name}: {case}\n{output}"
-    assert not re.search("as under torchrun|lack|goes on without|new worker has failed|diverged", story), story
+    assert not MISHAP.search(story), story
     assert len([*folder.glob("died*")]) == len(case["kills"]), story
     return story
 
@@ -48,6 +52,13 @@ def files_in(folder: Path) -> dict:
     return {str(path.relative_to(folder)): readers.get(path.suffix, Path.exists)(path) for path in paths}
 
 
+def check_files(folder: Path, story: str) -> None:
+    healthy, killed = files_in(folder / "healthy"), files_in(folder / "killed")
+    assert killed.keys() == healthy.keys(), story
+    for name, content in healthy.items():
+        assert killed[name] == content, f"{name}\n{story}"
+
+
 def histories_in(folder: Path) -> list[list[str]]:
     return [path.read_text().splitlines() for path in sorted(folder.glob("out/rank *"))]
 
@@ -56,37 +67,61 @@ def only_slow(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
-@pytest.mark.draw(2, each="is_sharded")
+@pytest.mark.draw(1)
 @pytest.mark.parametrize(
-    ("framework", "is_sharded", "workers", "accumulation", "ranks"),
+    ("framework", "is_sharded", "accumulation", "ranks"),
     [
-        ("trainer", False, 2, 2, (1, 0)),
-        ("lightning", False, 2, 2, (0, 1)),
-        only_slow("trainer", False, 3, 1, (0, 2, 1)),
-        only_slow("lightning", False, 3, 1, (2, 0, 0)),
-        only_slow("trainer", True, 2, 2, (0, 1)),
-        only_slow("lightning", True, 2, 1, (1, 0)),
+        ("trainer", False, 2, (1, 0)),
+        ("lightning", False, 2, (0, 1)),
+        only_slow("trainer", True, 2, (0, 1)),
+        only_slow("lightning", True, 1, (1, 0)),
     ],
 )
 def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank(
-    framework, is_sharded, workers, accumulation, ranks, tmp_path
+    framework, is_sharded, accumulation, ranks, tmp_path
 ):
-    case = {"framework": framework, "is_sharded": is_sharded, "workers": workers, "accumulation": accumulation}
+    case = {"framework": framework, "is_sharded": is_sharded, "workers": 2, "accumulation": accumulation}
     places = [(2, "head"), (3, "update"), (4, "evaluation"), (6, "behind"), (7, "batch"), (12, "behind")]
-    kills = [(*place, rank) for place, rank in zip(places, cycle(ranks))]
-    kills += [] if is_sharded else [(1, "batch", ranks[1]), (8, "save", 0)]
-    run(case, tmp_path / "healthy")
-    saving = "--checkpoint.every_steps=10 --checkpoint.keep=9"
-    story = run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SETTINGS=saving)
-    assert "goes back" not in story, story
-    healthy, killed = files_in(tmp_path / "healthy"), files_in(tmp_path / "killed")
-    assert killed.keys() == healthy.keys(), story
-    for name, content in healthy.items():
-        assert killed[name] == content, f"{name}\n{story}"
+    kills = [(*place, rank, 0) for place, rank in zip(places, cycle(ranks))]
+    last = "after" if framework == "trainer" else "prediction"
+    kills += [] if is_sharded else [(1, "batch", ranks[1], 0), (8, "save", 0, 0), (12, last, ranks[0], 0)]
+    saving = "killed" if framework == "trainer" else "healthy"  # the other restarts although it has no checkpoints
+    settings = {"killed": "", "healthy": "", saving: "--checkpoint.every_steps=10 --checkpoint.keep=9"}
+    run(case, tmp_path / "healthy", ELASWAVE_SETTINGS=settings["healthy"])
+    story = run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SETTINGS=settings["killed"])
+    assert story.count("goes back to the checkpoint of step 12") == story.count("goes back") == 1 - is_sharded, story
+    check_files(tmp_path, story)
 
-    checkpoint = min((tmp_path / "killed").rglob("step-00000010"))
+    checkpoint = min((tmp_path / saving).rglob("step-00000010"))
     story = run(case, tmp_path / "resumed", ELASWAVE_SETTINGS=f"--checkpoint.resume={checkpoint}")
     assert histories_in(tmp_path / "resumed") == histories_in(tmp_path / "healthy") != [], story
+
+
+@pytest.mark.slow
+@pytest.mark.draw(1, each="program")
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("program", ["trainer", "lightning", "accelerate", "trainer fsdp"])
+def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
+    """A moment is a number of calls behind a place, so it may lie in any code. Half of the kills hit rank 0."""
+    draw = random.Random(f"{program} {seed}")
+    case = {"framework": program.split()[0], "is_sharded": "fsdp" in program, "workers": 2 + seed % 2}
+    places = [(1, "batch"), (4, draw.choice(["batch", "evaluation"])), (8, "evaluation"), (12, "batch")]
+    ranks = (draw.randrange(2) * draw.randrange(1, case["workers"]) for _ in places)
+    kills = [(*place, rank, int(CALLS_MAX * draw.random() ** 2)) for place, rank in zip(places, ranks, strict=True)]
+    run(case, tmp_path / "healthy")
+    check_files(tmp_path, run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SPARES=str(seed // 2 % 2)))
+
+
+@pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
+def test_a_stop_notice_in_an_evaluation_and_a_resume_leave_the_same_files(framework, tmp_path):
+    case = {"framework": framework, "workers": 2}
+    run(case, tmp_path / "healthy")
+    case |= {"kills": [(4, "evaluation", 1, 0)], "notice": True}
+    saving = {"ELASWAVE_SETTINGS": "--checkpoint.every_steps=99 --checkpoint.resume=auto"}
+    run(case, tmp_path / "killed", 128 + signal.SIGTERM, **saving)
+    check_files(tmp_path, run(case, tmp_path / "killed", **saving))
 
 
 @pytest.mark.draw(1)

@@ -11,14 +11,16 @@ SCRIPT = str(ROOT / "tests/support/process_group_script.py")
 ELASTIC = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_SPARES": "0", "ELASWAVE_FALLBACK": "0"}
 
 
-def run_unedited(folder, workers, script, variables, num_kills):
+def run_unedited(folder, workers, script, variables, num_kills, **options):
     """Return the output. The folder's name `stock` asks for torchrun alone."""
     with closing(TrainJob(folder)) as job:
         if folder.name == "stock":
             agent = job.stock_torchrun(workers, [script], variables)
         else:
             launcher = warm.TORCHRUN_FRAMEWORKS
-            agent = job.torchrun(workers, command=[script], launcher=launcher, environment=ELASTIC | variables)
+            agent = job.torchrun(
+                workers, command=[script], launcher=launcher, environment=ELASTIC | variables, **options
+            )
         status = job.ended(agent, 240)
         output = job.output(agent)
     assert status == 0, output

@@ -11,9 +11,9 @@ SCRIPT = str(ROOT / "tests/support/stock_loop_script.py")
 CASES = "plain,substeps,gathers"
 
 
-def run(folder, workers=2, cases=CASES, kills=None, **variables):
+def run(folder, workers=2, cases=CASES, kills=None, options=(), **variables):
     variables |= {"CASES": cases, "KILLS": json.dumps(kills or {})}
-    output = run_unedited(folder, workers, SCRIPT, variables, len(kills or ()))
+    output = run_unedited(folder, workers, SCRIPT, variables, len(kills or ()), **dict(options))
     assert "sees their changes" not in output, output
     assert ".grad is read" not in output, output
     results = results_in(output, output)
@@ -71,6 +71,6 @@ def test_a_sharded_model_has_the_same_hooks_and_keeps_its_bits(healthy, tmp_path
 @pytest.mark.parametrize(("case", "kills", "step"), [("iterator", {}, 2), ("file", {"file": [1, "compute_loss"]}, 3)])
 def test_carried_state_is_refused_before_a_batch_of_another_rank_counts(case, kills, step, tmp_path):
     with pytest.raises(AssertionError, match="different gradients when the same batch is computed twice"):
-        run(tmp_path, cases=case, kills=kills)
+        run(tmp_path, cases=case, kills=kills, options={"restarts": 0}, ELASWAVE_SPARES="0")
     ended = [number for hooks in hooks_in(tmp_path, case) for hook, number, *_ in hooks if hook == "on_step_end"]
     assert max(ended) == step - 1

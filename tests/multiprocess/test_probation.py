@@ -13,9 +13,9 @@ from elaswave.launch.worker.exit_report import ExitReport
 
 SCRIPT = """
 import os, torch
-from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate import Accelerator
 is_elastic = Accelerator.__module__.startswith("elas")
-accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration({refused}))
+accelerator = Accelerator(cpu=True)
 step = 0
 if {condition}:
     {failure}
@@ -35,6 +35,7 @@ accelerator.end_training()
 """
 OUR_VARIABLES = {"CUBLAS_WORKSPACE_CONFIG", "FLASH_ATTENTION_DETERMINISTIC", "GLIBC_TUNABLES"}
 RAISE = "raise KeyError('unforeseen')"
+REFUSED = "torch.distributed.all_gather_object([None] * 2, object())"
 STOCK = "stock: 2 [] False"
 
 
@@ -44,8 +45,8 @@ def _the_user_has_set_no_variable(monkeypatch):
     monkeypatch.delenv("FLASH_ATTENTION_DETERMINISTIC", raising=False)
 
 
-def run(job, condition, failure=RAISE, options=(), refused=False, **variables):
-    script = SCRIPT.format(condition=condition, failure=failure, refused=refused, names=OUR_VARIABLES)
+def run(job, condition, failure=RAISE, options=(), **variables):
+    script = SCRIPT.format(condition=condition, failure=failure, names=OUR_VARIABLES)
     (job.folder / "script.py").write_text(script)
     environment = {"ELASWAVE_FORK_SERVER": "1", "ELASWAVE_HAS_SET_WORKSPACE": "1", **variables}
     agent = job.torchrun(2, options=options, command=["script.py"], environment=environment)
@@ -72,7 +73,7 @@ def test_what_fails_only_with_elaswave_runs_without_it(step, failure, options, e
 
 
 def catching_refusal(handler):
-    code = f"try: torch.distributed.all_gather_object([None] * 2, object())\nexcept Exception: {handler}"
+    code = f"try: {REFUSED}\nexcept Exception: {handler}"
     return f"exec({code!r})"
 
 
@@ -155,9 +156,9 @@ def test_no_fallback_comes_later_or_against_the_operator(step, variables, job: T
     assert (status, AGAIN in shown, "unforeseen" in shown) == (1, False, True), shown
 
 
-@pytest.mark.parametrize(("refused", "text"), [slow(True, "pass"), (False, "torch.distributed.init_process_group")])
-def test_an_operator_can_forbid_the_other_fallbacks(refused, text, job: ToyJob):
-    status, shown = run(job, "True", f"{text}; __import__('signal').pause()", refused=refused, ELASWAVE_FALLBACK="0")
+@pytest.mark.parametrize("text", [slow(REFUSED), "torch.distributed.init_process_group"])
+def test_an_operator_can_forbid_the_other_fallbacks(text, job: ToyJob):
+    status, shown = run(job, "True", f"{text}; __import__('signal').pause()", ELASWAVE_FALLBACK="0")
     assert (status, NOT_AGAIN in shown) == (1, True), shown
 
 

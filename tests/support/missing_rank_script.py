@@ -1,12 +1,14 @@
-"""An unedited script of the Trainer or Lightning in which each rank has a history of its own, and writes it in the end.
+"""An unedited script in which each rank has a history of its own, and writes it in the end.
 
-The variable CASE says in what framework, and has `kills`: the step, place and rank at which a worker kills itself once.
+The variable CASE says in what framework, and has `kills`: a step, place and rank, and the number of further calls after
+which that worker kills itself once. With `notice`, its launcher is told to stop instead.
 """
 
 import json
 import os
 import random
 import signal
+import sys
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,9 +30,15 @@ EPOCHS = 3
 
 def die_once(step, place):
     marker = Path(f"died in step {step} {place}")
-    if [step, place, dist.get_rank()] in CASE.kills and not marker.exists():
+    calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, dist.get_rank()]), None)
+    if calls is not None and not marker.exists():
         marker.touch()
-        os.kill(os.getpid(), signal.SIGKILL)
+        if CASE.notice:
+            os.kill(os.getppid(), signal.SIGTERM)
+            member = sys.modules["elaswave.integrations.interface.launched"].role.job.member
+            member.mesh.wait(lambda: member.client.is_leaving)
+        else:
+            sys.setprofile(lambda *_: next(calls, None) is None and os.kill(os.getpid(), signal.SIGKILL))
 
 
 class Block(torch.nn.Linear):
@@ -79,6 +87,7 @@ class History:
         self.seen = []
 
     def write(self):
+        die_once(STEPS * EPOCHS, "after")
         self.gather("end", [self.total.item(), self.meter.sum])
         Path(f"out/rank {dist.get_rank()}.txt").write_text("\n".join(self.notes))
 
@@ -142,8 +151,34 @@ def with_trainer():
     trainer = Trainer(Net(), arguments, callbacks=[Callback()], **data)
     trainer.can_return_loss = True
     trainer.history = History()
-    trainer.train()
+    trainer.history.note(trainer.train().training_loss, trainer.evaluate()["eval_loss"])
     trainer.history.write()
+
+
+def with_accelerate():
+    import accelerate
+
+    accelerator = accelerate.Accelerator(cpu=True)
+    history = History()
+    net = Net()
+    loaders = DataLoader(samples(STEPS), ROWS), DataLoader(samples(3), ROWS)
+    model, optimizer, training, evaluation = accelerator.prepare(net, torch.optim.AdamW(net.parameters()), *loaders)
+    for epoch in range(EPOCHS):
+        model.train()
+        for step, batch in enumerate(training, epoch * STEPS + 1):
+            die_once(step, "batch")
+            history.add(batch["x"])
+            accelerator.backward(model(batch["x"]))
+            optimizer.step()
+            optimizer.zero_grad()
+        model.eval()
+        for batch in evaluation:
+            die_once(step, "evaluation")
+            history.note(accelerator.gather_for_metrics(batch["x"] + net.last.bias).tolist())
+        history.end_epoch()
+        accelerator.save_state(f"out/epoch {epoch}")
+    accelerator.end_training()
+    history.write()
 
 
 def with_lightning():
@@ -191,6 +226,10 @@ def with_lightning():
             self.log("validation", self.net(batch["x"]), sync_dist=True)
             die_once(self.global_step, "evaluation" * index)
 
+        def predict_step(self, batch):
+            die_once(self.global_step, "prediction")
+            self.history.note(self.net(batch["x"]).item())
+
         def on_train_epoch_end(self):
             self.history.end_epoch()
 
@@ -226,6 +265,11 @@ def with_lightning():
         enable_model_summary=False,
     )
     trainer.fit(Module(), DataLoader(samples(STEPS * CASE.accumulation), ROWS), DataLoader(samples(3), ROWS))
+    if not CASE.is_sharded:
+        trainer.lightning_module.history.note(trainer.lightning_module.net.last.bias.item())
+        trainer.predict(
+            dataloaders=DataLoader(samples(2), ROWS), ckpt_path=min(Path("../healthy/out").glob("epoch=0*"))
+        )
     trainer.lightning_module.history.write()
 
 

@@ -37,7 +37,7 @@ def with_trainer():
     trainer = transformers.Trainer(Model(), arguments, train_dataset=samples())
     trainer.accelerator.wait_for_everyone()
     if trainer.is_world_process_zero():
-        Path("logs").mkdir(exist_ok=True)
+        os.system("mkdir -p logs")  # later workers would not see a folder that the setup has made itself
     trainer.train()
     return trainer.model, trainer.is_world_process_zero()
 
@@ -53,7 +53,7 @@ def with_lightning():
         def setup(self, stage):
             self.trainer.strategy.barrier()
             if self.trainer.is_global_zero:
-                Path("logs").mkdir(exist_ok=True)
+                os.system("mkdir -p logs")  # later workers would not see a folder that the setup has made itself
 
         def training_step(self, batch):
             return self.model(**batch)

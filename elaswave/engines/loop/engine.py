@@ -17,7 +17,7 @@ from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.gradients import Gradients
-from elaswave.script.loop.state import load_state, script_state_of, state_of
+from elaswave.script.loop.state import load_state, state_of
 from elaswave.script.optimizer_trials import why_not_alone
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
@@ -40,7 +40,7 @@ class ReplicatedEngine(LoopEngine):
         loop = self.loop
         loop.assignment = BatchAssignment(loop.workers, loop.ranks)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
-        loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
+        loop.saver = StateSaver(member, loop.kept, lambda: loop.last_step.for_checkpoint(self.state_to_send()))
         self._holders: list[Holders] = []
         self._weight_digests: WeightDigests | None = None
         self._digesting_ids: tuple[str, ...] = ()  # the workers for which `_weight_digests` was made

@@ -143,7 +143,7 @@ class Collectives:
         if not hidden_variables:  # no launcher, so there are no other workers
             return {rank: value}
         if (membership := self._world.interim_membership) is not None:
-            return self._after.exchange(membership, call, rank, value)
+            return self._after.exchange(membership, call, rank, value, source)
         return self._before.exchange(call, value, self._role.job, source=source)
 
     def _for_all_ranks(self, call: str, values: exchange.Values) -> list[Any]:

@@ -5,6 +5,7 @@ and can't know what they got. Nothing is pickled.
 """
 
 import itertools
+import json
 import os
 import sys
 import time
@@ -29,6 +30,7 @@ from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.node_client import given_local_rank, rank_variables
 from elaswave.links.tree_gather import VALUE_BYTES_MAX
 from elaswave.run.run_folder import EVENTS_FOLDER, has_begun
+from elaswave.script.loop.last_step import restart_from_last_step
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
@@ -50,6 +52,7 @@ LACKS_SHARE = (
     "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
     "for a replacement"
 )
+NEEDS_RANK = "{call} needs a rank that has failed after the training"
 OF_EVALUATION_MAX = 1 << 16  # journal bytes per collective of an evaluation; larger values keep only their shapes
 
 
@@ -345,11 +348,16 @@ class AfterTraining:
         """Note that the ranks divide an evaluation, so that later collectives raise an error if a rank is missing."""
         self._divided_before = membership.training_index
 
-    def exchange(self, membership: InterimMembership, call: str, rank: int, value: Any) -> Values | None:
+    def exchange(
+        self, membership: InterimMembership, call: str, rank: int, value: Any, source: int | None
+    ) -> Values | None:
         """Exchange the value of the collective named `call` after a training, and return the values by rank.
 
         A worker that has started since the training reads the values that rank 0 has left in the run folder, and gets
-        None if there are none. Raises ConfigError if a rank has failed whose share of an evaluation is needed.
+        None if there are none. `source` is the only rank whose value is needed, if there is such a rank.
+
+        All workers restart if a needed rank has failed. If they can't, and the rank had a share of an evaluation, this
+        raises ConfigError.
         """
         self._counts[membership.training_index] += 1
         number = self._counts[membership.training_index]
@@ -359,6 +367,9 @@ class AfterTraining:
             return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
         texts = main_tasks.meetings(membership).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
         pairs = [states.from_text(text.decode(), _device()) for text in texts]
+        if len(pairs) < len(membership.worker_ids) and source not in dict(pairs):
+            gather = partial(_gather_json_after, membership)
+            restart_from_last_step(main_tasks.last_loop(), NEEDS_RANK.format(call=call), gather)
         if len(pairs) < len(membership.worker_ids) and self._divided_before == membership.training_index:
             raise ConfigError("a collective", call, LACKS_SHARE)
         if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
@@ -366,6 +377,10 @@ class AfterTraining:
                 path.parent.mkdir(exist_ok=True)
                 write_file(path, text)
         return dict(pairs)
+
+
+def _gather_json_after(membership: InterimMembership, value: Any) -> list[Any]:
+    return [*map(json.loads, main_tasks.meetings(membership).gather("a restart", json.dumps(value).encode()))]
 
 
 def offer_after_training(membership: InterimMembership, call: str, rank: int, parts: list[Any]) -> Values:

@@ -1,5 +1,6 @@
 """What a framework's adapter needs of a job, beyond the methods that scripts have; see docs/extending.md."""
 
+import copy
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -16,6 +17,7 @@ from elaswave.job import Job, join, loop_of
 from elaswave.launch.unedited import marks
 from elaswave.run.events import Recorder, StepPart
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES, EVALUATION
+from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.legacy.corrections import BY_RANK_KEY, Corrections
 from elaswave.script.legacy.older_runs import planned_steps
@@ -223,6 +225,13 @@ class Runtime:
         """Whether the present batch is assigned to this worker, and is not another worker's that it repeats."""
         return self._loop.assignment.is_own
 
+    def batch_of_own_rank(self, step: Step) -> Any:
+        """Return a copy of this rank's next batch if the present one only checks another worker; else `NO_BATCH`."""
+        loop = self._loop
+        is_check = loop.ranks.are_own and loop.status.is_computing and not (loop.replay.is_on or self.is_own_batch)
+        number = loop.assignment.first_left if is_check else None
+        return NO_BATCH if number is None else copy.deepcopy(step._any_loaded(number))
+
     @property
     def only_gathers_values(self) -> bool:
         """Whether the present batch is computed only to find what it gives to its collectives, if it calls any."""
@@ -370,6 +379,14 @@ class Runtime:
             path = folders.parse_path(folder).absolute()
             records = self._member.ownership.add_framework_folder(path, file_pattern)
             self._member.folder_trial.add(TrialFolder(path, "the folder of checkpoints", has_shards, marks=records))
+
+    def keep_last_state(self, kept_object: Any) -> None:
+        """Let later checkpoints have a kept object's present state, as what follows the last step runs again."""
+        self._loop.last_step.keep_object(kept_object)
+
+    def keep_trained_weights(self) -> None:
+        """Copy the weights of a finished training before others are loaded, so that the job can still restart."""
+        self._loop.last_step.keep_weights()
 
     def confirm_owner(self) -> None:
         """Raise an error if another job has taken a folder. Call this before publishing or deleting a checkpoint."""

@@ -79,6 +79,7 @@ class Slots:
         self._outputs = dict[str, Any]()  # of the rank's last batch, for the script's hooks behind the update
         if BATCH_END in self._hooks:
             runtime.hold("training_step's outputs", self._outputs)
+        self._is_only_for_hooks = False  # the slot has this rank's batch, but another one is computed first
         self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
         self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
 
@@ -183,8 +184,12 @@ class Slots:
         self._has_further_slot = False
         self._number_of_result = None
         transfer = _unchanged  # the script's hooks must not transform a batch twice
+        own = self._runtime.batch_of_own_rank(self.step) if self._has_batch_hooks else NO_BATCH
+        self._is_only_for_hooks = own is not NO_BATCH
         if self._next_batch is NO_BATCH:
             batch = self._first_batch
+        elif self._is_only_for_hooks:
+            batch = self._on_device(own, 0)
         elif distance := self._index - self._epoch_loop.batch_progress.current.ready:
             batch = self._on_device(self._next_batch, distance)
         else:
@@ -263,6 +268,7 @@ class Slots:
             self._begin_pass()
             if self._next_batch is not NO_BATCH:
                 batch = self._on_device(self._next_batch, self._distance - 1)
+                self._is_only_for_hooks = False
         while not self._is_summed:
             self._compute_up_to_pause(batch, optimizer)
         if world.is_replacing and BATCH_END in self._hooks:
@@ -284,6 +290,7 @@ class Slots:
             self._phase.close()
         update_role()
         if self._next_batch is not NO_BATCH:
+            batch = self._on_device(self._next_batch, self._distance - 1) if self._is_only_for_hooks else batch
             self._compute(batch, optimizer)
         while self._take_batch():
             self._compute(self._on_device(self._next_batch, self._distance - 1), optimizer)

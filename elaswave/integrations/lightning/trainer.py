@@ -6,7 +6,7 @@ What follows a step (clipping, schedulers, callbacks, validation) runs on every 
 
 import copy
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, nullcontext
 from functools import partial, wraps
 from pathlib import Path
@@ -264,8 +264,9 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)
             self.__fit.enter_job(self.__logs.rows)
-            if self.is_sharded and not self.runtime.has_begun_with_all:
-                self.trainer.num_sanity_val_steps = 0  # a new worker would do that check alone
+            # A new worker would do that check alone, and a resumed run's variables have counted it already.
+            if not self.runtime.has_begun_with_all and (self.is_sharded or not self.runtime.is_catching_up):
+                self.__limits.enter_context(replaced(self.trainer, num_sanity_val_steps=0))
 
     @property
     def __saves_without_barrier(self) -> bool:
@@ -273,6 +274,11 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if self.trainer.interrupted:
             return True
         return self.by_ranks.present is None and self.job is not None and self.runtime.is_between_batches
+
+    def load_model_state_dict(self, checkpoint: Mapping[str, Any], strict: bool = True) -> None:
+        if self.job is not None and not self.__is_fitting:
+            self.runtime.keep_trained_weights()
+        super().load_model_state_dict(checkpoint, strict)
 
     def end_epoch(self) -> None:
         self.__fit.end_epoch()

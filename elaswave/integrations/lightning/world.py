@@ -90,11 +90,16 @@ def run_reduction(reduce: Callable[..., Any], tensor: Any, group: Any, reduce_op
     return run_collective(world, FrameworkCall("all_reduce"), collective, tensor)
 
 
+FEWER_PARTS = "a rank has no worker, so Trainer.predict divides all data among rank {ranks}, and has fewer parts"
+
+
 class DividedPrediction:
     """The division of the data of `Trainer.predict` among the present workers, as DDP divides it among ranks."""
 
     def __init__(self) -> None:
         self._ranks = world.ranks_present("Trainer.predict")
+        if len(self._ranks) < world.size:
+            world.tell(FEWER_PARTS.format(ranks=", ".join(map(str, self._ranks))))
 
     def sampler_for(self, loader: DataLoader, shuffle: bool, mode: RunningStage | None = None) -> Any:
         """Return the sampler for this worker's part of the data, in place of Lightning's `_resolve_sampler`."""

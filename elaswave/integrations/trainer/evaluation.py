@@ -84,6 +84,7 @@ def _evaluate(
         return _Evaluation(trainer, None, dataloader, generation).run(plain_loop)
     *fields, metrics = recorded
     metric_lists(trainer, "eval").update(metrics)
+    trainer.gather_function = trainer.accelerator.gather_for_metrics  # as that loop leaves it, which a replay skips
     return EvalLoopOutput(*fields) if output is None else output
 
 

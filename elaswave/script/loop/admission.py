@@ -391,8 +391,8 @@ class Admission:
         own_lines = len(replay.journal)
         if self._workers.has_state and not is_resuming:
             own_lines = loop.inspector.num_settled_lines if self._member.has_committed_step else 0
-            if (point := loop.ranks.snapshots.point) is not None:  # a replacement must not pass it unawares
-                own_lines = min(own_lines, point.place[0])
+            if loop.ranks.size and (point := loop.ranks.snapshots.point) is not None:
+                own_lines = min(own_lines, point.place[0])  # a replacement must not pass it unawares
         lines, resuming = zip(*gather_json(self._member.world(), [own_lines, is_resuming]), strict=True)
         fewest_lines = min(lines[peer] for peer in self._new_members())
         source = self._source()

@@ -21,6 +21,7 @@ from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.loop.status import Stage
 from elaswave.script.loop.succession import leader
@@ -63,6 +64,7 @@ class BoundaryReport(NamedTuple):
     has_evaluated: Any
     main_values: Any
     steering_finding: Any
+    advances_iterators: Any
 
 
 class Boundaries:
@@ -273,12 +275,14 @@ class Boundaries:
             has_evaluated=snapshots is not None and loop.ranks.has_evaluated,
             main_values=loop.status.main_id == workers.own_id and changed_values,
             steering_finding=loop.ranks.steering.finding,
+            advances_iterators=loop.ranks.advances_iterators,
         )
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.exchange, activity)).rows
         of_all = BoundaryReport._make(zip(*reports, strict=True))
         is_safe_point = snapshots is not None and snapshots.commit_meeting(of_all.rank_variables)
         self._awaits_main = any(of_all.awaits_main)
         loop.ranks.steering.learn(of_all.steering_finding)
+        loop.ranks.advances_iterators = any(of_all.advances_iterators)
         values_of_main = of_all.main_values[workers.ids.index(loop.status.main_id)]
         loop.script.main_values.learn(values_of_main)
         if any(of_all.lacks_values):
@@ -350,10 +354,14 @@ class Boundaries:
         loop = self._loop
         if reason := self._why_ranks_are_needed():
             review = loop.waiting.review(reason, is_coming=self.is_replacement_coming)
-            if not review.why_over or review.is_stopped:  # the next exchange lets all leave, without a further step
+            why_unshrinkable = loop.ranks.steering.why_unshrinkable
+            remedy = choose_remedy(
+                is_coming=not review.why_over, can_wait=True, can_restart=False, can_shrink=not why_unshrinkable
+            )
+            if remedy is Remedy.WAIT or review.is_stopped:  # the next exchange lets all leave, without a further step
                 return True
             ranks = ", ".join(map(str, self._missing_ranks()))
-            if why_unshrinkable := loop.ranks.steering.why_unshrinkable:
+            if remedy is Remedy.END:
                 loop.waiting.end()
                 if loop.ranks.size:
                     loop.ranks.snapshots.collect()
@@ -434,6 +442,7 @@ class Boundaries:
         """
         if self._awaits_main:
             main_restart.between_steps(self._loop)
+        self._loop.last_step.keep_variables()
         checkpoints.save_last(self._loop)
         return self._workers.agree()
 

@@ -41,6 +41,7 @@ from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.kernels import Kernels
 from elaswave.script.loop.kind import LoopKind
+from elaswave.script.loop.last_step import LastStep
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.once import Once
 from elaswave.script.loop.optimizer_hooks import OptimizerHooks
@@ -148,6 +149,7 @@ class Loop:
         self.kernels = Kernels(member, kept, self.workers, self.status, self._note_noise)
         self.once = Once(member, self.workers, self.replay, self.status, self.generators, self.seed_generators)
         self.late_refusal = LateRefusal(self)
+        self.last_step = LastStep(self)
         self.optimizer_hooks = OptimizerHooks(self)
 
         self.older_batches_per_step = 0
@@ -542,10 +544,12 @@ class Loop:
     def must_check_determinism(self) -> bool:
         """Whether the next batch is computed twice to compare its gradients, as the determinism check.
 
-        While each worker computes only its own rank's batches, the check is needed only if steps run ahead.
+        While each worker computes only its own rank's batches, the check is needed only if steps run ahead, or if
+        the batches may read an iterator.
         """
         runs_ahead = self.may_run_ahead and self.member.device != CPU and not self.engine.computes_alone
-        is_open = not self.gradients.is_determinism_checked and (runs_ahead or not self.ranks.are_own)
+        is_needed = runs_ahead or self.ranks.advances_iterators or not self.ranks.are_own
+        is_open = is_needed and not self.gradients.is_determinism_checked
         shares_batches = len(self.workers.ids) > 1 or (self.kind.is_of_framework and self.boundaries.lacks_ranks)
         return is_open and shares_batches and self.are_kernels_exact
 

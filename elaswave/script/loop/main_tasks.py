@@ -88,7 +88,7 @@ class MainTasks:
     """
 
     def __init__(self) -> None:
-        self._last_loop: Callable[[], Loop | None] = lambda: None
+        self.last_loop: Callable[[], Loop | None] = lambda: None
         self._pid = 0  # of the worker; its children inherit this object
         self._section = b""
         self._barriers_passed = 0
@@ -107,7 +107,7 @@ class MainTasks:
 
     def follow(self, loop: "Loop") -> None:
         """Attach to the loop of a training that begins, without keeping that loop in memory."""
-        self._last_loop = weakref.ref(loop)
+        self.last_loop = weakref.ref(loop)
         self._pid = os.getpid()
         loop.member.mesh.on_wait = partial(self._on_wait, loop.member.mesh)
         loop.waiting.on_review = partial(main_restart.while_waiting, weakref.proxy(loop))
@@ -182,7 +182,7 @@ class MainTasks:
                 self._tell(LEFT_OUT.format(step=loop.member.step + 1))
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
-        if (loop := self._last_loop()) is not None:
+        if (loop := self.last_loop()) is not None:
             self._review_setup(loop, is_of_script=loop.member.has_finished and successor.is_script_asking())
 
     def _wait_for_main(self, *, do_all_wait: bool) -> None:
@@ -251,7 +251,7 @@ class MainTasks:
         `site` names the place, alike in all processes. Returns the successor's answer, or None if nothing was handed
         over.
         """
-        loop = self._last_loop()
+        loop = self.last_loop()
         if loop is None or not self._may_be_point():
             return None
         point = points.pass_site(loop, site)
@@ -276,7 +276,7 @@ class MainTasks:
 
         That is so only outside of batches, and only if the main worker needs a successor; it hands nothing over itself.
         """
-        loop = self._last_loop()
+        loop = self.last_loop()
         view = self._newest_view()
         has_other_main = view is not None and view.main != "" and not successor.setup.needs_successor
         if not (successor.setup.has_skipped or has_other_main or as_successor.is_on_its_way()):
@@ -414,7 +414,7 @@ class MainTasks:
 
     def _loop(self) -> "Loop | None":
         """Return the loop of the present training; None outside of a training."""
-        loop = self._last_loop()
+        loop = self.last_loop()
         return None if loop is None or loop.member.has_finished else loop
 
     def _is_main_thread_of_worker(self) -> bool:

@@ -338,7 +338,8 @@ class RankSnapshots:
     def _is_beyond_step(self) -> bool:
         """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
         loop = self._loop
-        return loop.status.is_between_steps or (self._is_behind_backward and loop.present_step is None)
+        is_within_step = self.point is not None and self.point.meeting != Meeting.BETWEEN_STEPS
+        return loop.status.is_between_steps or (is_within_step and loop.present_step is None)
 
     def _encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.

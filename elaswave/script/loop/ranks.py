@@ -21,6 +21,7 @@ from elaswave.errors import ConfigError, NotElastic, PeerLost
 from elaswave.links.spans import Spans
 from elaswave.script.loop.kind import Driver, LoopKind
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.rank_snapshots import RankSnapshots
 from elaswave.script.loop.sharded_ranks import ShardedRanks
 from elaswave.script.loop.steering import Steering
@@ -69,6 +70,7 @@ class Ranks:
         size: `LoopKind.data_ranks` in an unsharded loop of a framework's script; 0 in any other loop.
         why_unshrinkable: why the script's loop can't compute the batches of other ranks; None if it can.
         has_evaluated: the ranks have each evaluated their share since the last step began.
+        advances_iterators: a framework's batches advance an iterator of the script, which no replacement repeats.
         owes_checkpoint: a checkpoint was due while a rank was missing.
         is_waiting: this worker waits for replacements, which it admits where it is.
         lost_changes: what a last checkpoint lacks of the ranks that were given up, as a clause of a message.
@@ -86,6 +88,7 @@ class Ranks:
         self.mode = Mode()
         self.why_unshrinkable: ConfigError | None = None
         self.has_evaluated = False
+        self.advances_iterators = False
         self.owes_checkpoint = False
         self.is_waiting = False
         self.is_pass_void = False
@@ -277,10 +280,10 @@ class Ranks:
         """Return what a new worker must know about the ranks, for its `load`."""
         loop = self._loop
         flags = loop.collectives.state(), loop.status.num_evaluations, self.has_evaluated, self.owes_checkpoint
-        return [*self.mode, *flags, self.snapshots.for_checkpoint]
+        return [*self.mode, *flags, loop.reports.voted_epoch, self.snapshots.for_checkpoint]
 
     def load(self, state: Sequence[Any]) -> None:
-        version, main_rank, *flags, self.snapshots.for_checkpoint = state
+        version, main_rank, *flags, self._loop.reports.voted_epoch, self.snapshots.for_checkpoint = state
         of_collectives, self._loop.status.num_evaluations, self.has_evaluated, self.owes_checkpoint = flags
         self._loop.collectives.load(of_collectives)
         self.mode = Mode(version, main_rank)
@@ -490,8 +493,13 @@ class Ranks:
         member = loop.member
         ranks = f"rank {', '.join(map(str, self.missing))}"
         review = loop.waiting.review(f"the script needs {ranks}", is_coming=self._are_coming)
-        if why := review.why_over or max(loop.workers.gather("waits for ranks", obstacle)):
-            self._give_up(ranks, why, is_stopped=review.is_stopped, is_in_collective=is_in_collective)
+        own_reasons = [obstacle, self._why_unshrinkable_here(review.is_stopped, is_in_collective=is_in_collective)]
+        obstacle, why_needed = map(max, zip(*loop.workers.gather("waits for ranks", own_reasons), strict=True))
+        remedy = choose_remedy(
+            is_coming=not review.why_over, can_wait=not obstacle, can_restart=False, can_shrink=not why_needed
+        )
+        if remedy is not Remedy.WAIT:
+            self._give_up(remedy, ranks, review.why_over or obstacle, why_needed, is_stopped=review.is_stopped)
         elif (view := member.views.at_boundary(review.newest_epoch)) is not None:
             loop.workers.recover(view.reason, view)
         elif len(self.admissible(member.world().members)) == self.size:
@@ -499,35 +507,46 @@ class Ranks:
         else:
             self._let_successor_join()
 
-    def _give_up(self, ranks: str, why: str, *, is_stopped: bool, is_in_collective: bool) -> None:
-        """End the wait for missing ranks: imitate them, or save and end if the script can't go on so. Collective.
+    def _why_unshrinkable_here(self, is_stopped: bool, *, is_in_collective: bool) -> str:
+        """Return why the job must end at this place if a rank stays away; empty if it can go on.
 
         Args:
-            ranks: the missing ranks, as text for messages.
-            why: the reason why the wait is over.
             is_stopped: the job has been told to stop.
             is_in_collective: the script waits in a collective outside of batches.
         """
         loop = self._loop
-        lacking = f"the job lacks {ranks}, as {why}"
-        why_unshrinkable = str(self.why_unshrinkable or "") if loop.status.is_computing else ""
-        if loop.status.is_computing or not (is_stopped or loop.status.is_ending):
-            why_unshrinkable = why_unshrinkable or self.steering.finding
-        if is_in_collective and self.has_evaluated:
-            why_unshrinkable = DIVIDED
-        is_own_loop = not loop.kind.is_of_framework
+        status = loop.status
         # A framework's counters are those of a step's end only between steps, and in a pass.
-        can_end = is_own_loop or loop.status.is_computing or loop.status.is_between_steps
-        reasons_to_end = loop.workers.gather("gives up ranks", why_unshrinkable if can_end else "")
+        if loop.kind.is_of_framework and not (status.is_computing or status.is_between_steps):
+            return ""
+        if is_in_collective and self.has_evaluated:
+            return DIVIDED
+        if status.is_computing:
+            return str(self.why_unshrinkable or self.steering.finding)
+        return "" if is_stopped or status.is_ending else self.steering.finding
+
+    def _give_up(self, remedy: Remedy, ranks: str, why: str, why_needed: str, *, is_stopped: bool) -> None:
+        """End the wait for missing ranks: imitate them, or save and end. Collective.
+
+        Args:
+            remedy: which of the two.
+            ranks: the missing ranks, as text for messages.
+            why: the reason why the wait is over.
+            why_needed: the reason why the job can't shrink, if it can't.
+            is_stopped: the job has been told to stop.
+        """
+        loop = self._loop
+        lacking = f"the job lacks {ranks}, as {why}"
+        is_own_loop = not loop.kind.is_of_framework
         self.snapshots.collect(at_safe_point=True)
         self.lost_changes = self.snapshots.describe_lost_changes()
         if self._has_left_task:
             worker_log.warning(LEFT_OUT.format(step=loop.member.step + loop.is_in_step))
-        needs_all = any(reasons_to_end) or (is_own_loop and loop.collectives.are_called)
+        needs_all = remedy is Remedy.END or (is_own_loop and loop.collectives.are_called)
         if is_stopped and loop.status.is_computing and needs_all:
             self._stop()
-        if any(reasons_to_end):
-            self._loop.engine.save_and_end(f"{lacking}, and {next(filter(None, reasons_to_end))}")
+        if remedy is Remedy.END:
+            loop.engine.save_and_end(f"{lacking}, and {why_needed}")
         if not (is_own_loop or loop.status.is_between_steps):  # the step goes on, and a checkpoint would be of its end
             self.snapshots.for_checkpoint = {}
         self._why_imitated = lacking

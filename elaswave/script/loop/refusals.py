@@ -187,7 +187,7 @@ class LateRefusal:
         self._is_done = True
         checkpoints = self._loop.member.checkpoints
         checkpoints.format = checkpoints.format._replace(prune=lambda *_: None)  # no pruning of older ones
-        self._loop.saver.save()
+        self._loop.last_step.save()
 
     def _save_checkpoint(self, caveat: str) -> None:
         """Write the last checkpoint, and log the command that resumes from it.

@@ -31,7 +31,7 @@ class Reports:
         self._member = member
         self._workers = workers
         self._loop_index = 0
-        self._voted_epoch = 0  # the membership epoch of the last `record_ballot`
+        self.voted_epoch = 0  # the membership epoch of the job's last ballots
         self._batches_per_step = 0  # as the config first had it
         self._first_last_step = -1  # the last step, as first planned; -1 until then
         self._own_batches: list[int] = []
@@ -60,11 +60,11 @@ class Reports:
     def record_ballot(self, step: "Step", own_batches: list[int]) -> None:
         """Record which batches this worker has put into the sums, before they count."""
         self._own_batches = own_batches
-        self._voted_epoch = self._member.entered_epoch
+        self.voted_epoch = self._member.entered_epoch
         gradient_spans = [(number, 0, 1) for number in own_batches]  # layers 0 to 1: the model counts as one layer
         fields = self._size_fields(step)
         self._member.recorder.emit(
-            Ballot, step=step.number, epoch=self._voted_epoch, losses=own_batches, gradients=gradient_spans, **fields
+            Ballot, step=step.number, epoch=self.voted_epoch, losses=own_batches, gradients=gradient_spans, **fields
         )
 
     @omissions.tolerated(LACKS_STEPS)
@@ -89,7 +89,7 @@ class Reports:
             Commit,
             step=step.number,
             epoch=member.entered_epoch,
-            voted=self._voted_epoch,
+            voted=self.voted_epoch,
             loss=member.loss if math.isfinite(member.loss) else None,
             micro_batches=self._own_batches,
             step_s=step_s,

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.log import worker_log
 from elaswave.launch.worker.arrival import launched_workers
+from elaswave.script.loop.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.neighbour_notes import Row
 from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
 from elaswave.script.variables.changes import format_paths
@@ -290,9 +291,7 @@ class ShardedRanks:
             if step > loop.member.step:
                 loop.script.return_to_step()
                 why = UNREPEATABLE.format(step=step, why=why_unrepeatable)
-                if (num_coming := self._num_coming()) is None:
-                    loop.engine.save_and_end(f"{why}; and no replacement is coming")
-                loop.engine.save_and_restart(why, num_coming, needs_all=True)
+                self._remedy_without_wait(why, can_restart=True, can_shrink=False)
 
     def before_collective(self) -> None:
         """Restart all workers, if possible, before a script's collective outside of steps that lacks a failed rank.
@@ -306,8 +305,7 @@ class ShardedRanks:
         if self._boundary is not None and self._boundary.worker_ids == loop.workers.ids:
             return
         can_restart = any(loop.workers.gather("lacks the variables of a rank", self._has_point_of_last_step))
-        if can_restart and (num_coming := self._num_coming()) is not None:
-            loop.engine.save_and_restart(IS_NEEDED, num_coming, needs_all=loop.ranks.why_unshrinkable is not None)
+        self._remedy_without_wait(IS_NEEDED, can_restart=can_restart, can_shrink=True)
 
     def begin_step(self) -> None:
         """Record whether the step has a worker for each rank.
@@ -318,12 +316,22 @@ class ShardedRanks:
         if self.are_awaited and (why := self._loop.ranks.why_unshrinkable) is not None:
             self._loop.engine.save_and_end(f"the job lacks a rank, as no replacement has come, and {why}")
 
-    def _num_coming(self) -> int | None:
-        """Return the number of replacements that are no members yet. Collective.
+    def _remedy_without_wait(self, why: str, *, can_restart: bool, can_shrink: bool) -> None:
+        """Restart all workers, or end the job, at a place to which no replacement can come; return if it shrinks.
 
-        Returns None if a restart is impossible, or would lack ranks.
+        Collective. `why` tells the user what needs the missing rank; see `choose_remedy` for the other arguments.
         """
-        member = self._loop.member
-        num_coming = member.restart.agree_on_coming(self._loop.workers.group)
-        num_members = 0 if member.view is None else len(member.view.members)
-        return num_coming if member.restart.is_possible and num_members + num_coming >= self.size else None
+        loop = self._loop
+        member = loop.member
+        num_coming = member.restart.agree_on_coming(loop.workers.group)
+        remedy = choose_remedy(
+            is_coming=len(member.entered_view.members) + num_coming >= self.size,
+            can_wait=False,
+            can_restart=can_restart and member.restart.is_possible,
+            can_shrink=can_shrink,
+        )
+        if remedy is Remedy.RESTART:
+            needs_all = not can_shrink or loop.ranks.why_unshrinkable is not None
+            loop.engine.save_and_restart(why, num_coming, needs_all=needs_all)
+        if remedy is Remedy.END:
+            loop.engine.save_and_end(f"{why}; and no replacement is coming")

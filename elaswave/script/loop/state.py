@@ -120,22 +120,22 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
 # -- the script's own values -----------------------------------------------------------------------------------
 
 
-def script_state_of(loop: "Loop") -> dict[str, Any]:
+def script_state_of(loop: "Loop", *, at_safe_point: bool = False) -> dict[str, Any]:
     """Return what checkpoints have beyond `state_of`: the journal and the script's variables.
 
-    New workers get these by a replay.
+    New workers get these by a replay. `at_safe_point`: the script has gone on since its ranks' variables were taken.
     """
     with omissions.tolerated(LACKS_VARIABLES):
-        return _whole_script_state(loop)
+        return _whole_script_state(loop, at_safe_point=at_safe_point or loop.ranks.is_waiting)
     return loop.replay.stored(lambda: None) | {"lacks_variables": True}
 
 
-def _whole_script_state(loop: "Loop") -> dict[str, Any]:
+def _whole_script_state(loop: "Loop", *, at_safe_point: bool) -> dict[str, Any]:
     """Return the checkpoint's entries about the script: its journal, its variables, and those of each rank."""
     ranks = loop.ranks
     values = loop.script.stored()
     is_ahead = ranks.sharded.is_script_ahead
-    if (ranks.is_waiting or is_ahead) and values is not None:  # the script has gone beyond the safe point
+    if (at_safe_point or is_ahead) and values is not None:
         of_ranks = {*ranks.snapshots.stored_paths(), *ranks.snapshots.capture().paths}
         values = without_paths(values, of_ranks, but_for=loop.script.own_values.too_large)
     return loop.replay.stored((lambda: None) if is_ahead else loop.inspector.skip_to_here) | {

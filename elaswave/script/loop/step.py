@@ -174,6 +174,8 @@ class Step(SharedBatches):
             return
         sums = self._begin_pass()
         forms_before = forms_in(caller)
+        is_watched = loop.kind.is_of_framework and loop.ranks.are_own and self.number.bit_count() == 1
+        have_iterators_moved = loop.script.watch_iterators() if is_watched else bool
         try:
             with loop.status.computing():
                 yield from loop.replayed.probed(self._compute_and_reduce(sums), caller)
@@ -186,6 +188,7 @@ class Step(SharedBatches):
             return
         loop.assignment.end()
         self.whole = True
+        loop.ranks.advances_iterators |= have_iterators_moved()
         findings = forms_in(caller) != forms_before, loop.replayed.may_count(caller)
         loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), *findings, loop.ranks.are_real])
         loop.once.learn(self._pass.once_samples)

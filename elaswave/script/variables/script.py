@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
@@ -169,6 +169,12 @@ class Script:
         paths = undo.put_back()
         self.moved_iterators |= undo.moved_iterators()
         return paths
+
+    def watch_iterators(self) -> Callable[[], bool]:
+        """Return a function that tells whether an iterator of the script has advanced since this call."""
+        held = Undo(self._undone_roots(), self._kept_ids(), copied_max=0).iterators()
+        positions = [(iterator, position_of(iterator)) for _, iterator in held]
+        return lambda: any(position_of(iterator) != position for iterator, position in positions)
 
     def hides(self, number: int) -> bool:
         """Return whether what the script changes while it computes batch `number` must be undone afterwards.

@@ -89,7 +89,7 @@ def test_a_state_is_loaded_after_a_loop_and_not_within(differences, tmp_path):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("change", ["weights", "data", "batch"])
-def test_a_hook_whose_change_a_takeover_would_miss_is_named(change, accumulate, differences):
+def test_a_hook_whose_change_a_smaller_job_would_miss_is_named(change, accumulate, differences):
     class Changing(lightning.Callback):
         def on_train_batch_start(self, trainer, module, batch, index):
             if change == "batch":

@@ -340,11 +340,6 @@ class RankValues:
         """The paths of the values that have changed, but are too large."""
         return self._left_out
 
-    @property
-    def uncopied(self) -> list[str]:
-        """Paths that stand for the contents of changed objects which can't be copied."""
-        return [path for path in self.records if path.endswith(f".{CONTENTS}")]
-
     def apply(self, data: bytes) -> set[str]:
         """Take what `Capture.encode` or `RankValues.encode` has returned; a refused message changes nothing.
 
