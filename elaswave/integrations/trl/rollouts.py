@@ -287,6 +287,7 @@ class ScoredRollouts(Rollouts):
         super().__init__(trainer, job, schedule)
         self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
         self._current: tuple[Step, GenerationUse] | None = None
+        self._generates_by_step = not hasattr(trainer.args, "steps_per_generation")  # as distillation does
         if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
             reason = "does not tell its length, so later steps can't use what was generated"
             remedy = "let steps_per_generation times num_iterations divide gradient_accumulation_steps"
@@ -312,8 +313,19 @@ class ScoredRollouts(Rollouts):
         args.steps_per_generation = 1
         args.num_iterations = schedule.repeats
         args.generation_batch_size = size * (schedule.workers if schedule.repeats > 1 else 1)  # repeated as a whole
+        if self._generates_by_step:  # it multiplies its sizes by the accumulation, and repeats as often
+            args.gradient_accumulation_steps = schedule.repeats
+            args.per_device_train_batch_size = args.generation_batch_size // schedule.repeats
+            size //= schedule.repeats
         with replaced(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size), world.alone():
             return trainer.get_train_dataloader()
+
+    def _end_step(self, step: Step) -> float:
+        """Return the step's loss; where each batch has a part of that, turn the means over batches into sums first."""
+        num_parts = self.schedule.repeats if self._generates_by_step else 1
+        if num_parts > 1:
+            self._runtime.scale_gradients(num_parts)
+        return super()._end_step(step) * num_parts
 
     def save(self, checkpoint: Path) -> None:
         """Add the generations that later steps will still learn from to a checkpoint."""

@@ -137,7 +137,7 @@ def with_hook(trainer):
     return trainer
 
 
-@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo"), slow("distillation")])
+@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo"), "distillation"])
 def test_a_loss_sees_what_the_hook_behind_the_last_substep_has_changed(kind, server, monkeypatch):
     script.classes_of(kind)
     monkeypatch.setattr("transformers.trainer.RandomSampler", torch.utils.data.SequentialSampler)
