@@ -5,7 +5,6 @@ https://arxiv.org/abs/1805.06370 (online: one spring). The penalty is strength /
 Springs of several tasks at one weight are one spring: importances add up, and its anchor is their weighted mean.
 """
 
-import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
@@ -13,7 +12,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from elaswave.errors import ConfigError
 from elaswave.lab.continual.fisher import Penalty
 from elaswave.lab.continual.shards import local, placed_like, unsharded
 
@@ -67,15 +65,8 @@ class ElasticWeights(Penalty):
     def __init__(
         self, model: nn.Module, strength: float, *, online: bool = False, names: Iterable[str] | None = None
     ) -> None:
-        if not 0 <= strength < math.inf:
-            raise ConfigError("ElasticWeights.strength", strength, "must be a finite number, at least 0")
-        super().__init__(model, names)
-        self.strength = strength
-        self.anchors = dict[str, Tensor]()
+        super().__init__(model, strength, names)
         self._online = online
-
-    def state_dict(self) -> dict[str, dict[str, Tensor]]:
-        return super().state_dict() | {"anchors": dict(self.anchors)}
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
         super().load_state_dict(state)

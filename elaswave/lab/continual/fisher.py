@@ -14,6 +14,7 @@ With a sharded model, a failure after the batches of that very step may end the 
 resume from.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack, contextmanager
@@ -188,7 +189,22 @@ class Fisher:
 
 
 class Penalty(Fisher, ABC):
-    """Importances that hold weights back during a training."""
+    """Importances that hold weights back during a training.
+
+    Attributes:
+        strength: the papers' lambda.
+        anchors: by name, the values to which the weights are pulled.
+    """
+
+    def __init__(self, model: nn.Module, strength: float, names: Iterable[str] | None) -> None:
+        if not 0 <= strength < math.inf:
+            raise ConfigError(f"{type(self).__name__}.strength", strength, "must be a finite number, at least 0")
+        super().__init__(model, names)
+        self.strength = strength
+        self.anchors = dict[str, Tensor]()
+
+    def state_dict(self) -> dict[str, dict[str, Tensor]]:
+        return super().state_dict() | {"anchors": dict(self.anchors)}
 
     @abstractmethod
     def pull(self) -> None:

@@ -8,7 +8,6 @@ them. Each `measure` anchors the product where it is, so further tasks, trained 
 adapters of configs are in `engines/layers/models/build.py`.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -78,22 +77,16 @@ class ElasticAdapters(Penalty):
     """
 
     def __init__(self, model: nn.Module, strength: float) -> None:
-        if not 0 <= strength < math.inf:
-            raise ConfigError("ElasticAdapters.strength", strength, "must be a finite number, at least 0")
         self._adapters = _find_adapters(model)
-        super().__init__(model, [adapter.weight_name for adapter in self._adapters.values()])
-        self.strength = strength
-        self.anchors = dict[str, Tensor]()  # A and B at the last measurement
+        super().__init__(model, strength, [adapter.weight_name for adapter in self._adapters.values()])
 
     def _factors(self) -> dict[str, nn.Parameter]:
+        """Return A and B of each adapter, whose values at the last measurement are the `anchors`."""
         return {
             f"{path}.{letter}": factor
             for path, adapter in self._adapters.items()
             for letter, factor in zip("AB", adapter.factors(), strict=True)
         }
-
-    def state_dict(self) -> dict[str, dict[str, Tensor]]:
-        return super().state_dict() | {"anchors": dict(self.anchors)}
 
     def load_state_dict(self, state: Mapping[str, Mapping[str, Tensor]]) -> None:
         super().load_state_dict(state)

@@ -1,10 +1,10 @@
 """What is played: a model, its batches and its cluster, and the speeds that are assumed of that."""
 
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, fields, replace
 from enum import StrEnum
-from typing import Any
 
 from elaswave.lab.simulator.agreement import LEVEL_S
+from elaswave.lab.simulator.cluster import option
 
 PLAIN = "plain"  # the contender without ElasWave; the others are named by their `training.numerics`
 SLOW_PYTHON_S = 1e-6  # of a call in recorded steps, measured on a virtual Xeon of 2 GHz, where a view takes 5 us
@@ -100,11 +100,6 @@ class Setup:
         return self.batches * self.batch_size * self.sequence_length // (self.tp * self.cp)
 
 
-def _assumed(value: float, about: str) -> Any:
-    """Return a dataclass field for an assumed speed, which is also an option with the help text `about`."""
-    return field(default=value, metadata={"about": about})
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Speeds:
     """The assumed speeds of one device and its host; by default what an H200 usually reaches of its data sheet.
@@ -117,24 +112,24 @@ class Speeds:
         has_mask: attention gets a mask, as for padded or packed batches.
     """
 
-    product_flops: float = _assumed(600e12, "operations per second in large matrix products")
-    attention_flops: float = _assumed(566e12, "operations per second in attention's forward pass")
-    attention_backward_flops: float = _assumed(470e12, "the same in its backward pass")
-    deterministic_flops: float = _assumed(306e12, "the same in the forward pass of the deterministic kernel")
-    deterministic_backward_flops: float = _assumed(166e12, "the same in its backward pass")
-    device_speed: float = _assumed(4.2e12, "bytes per second that a device reads or writes in its memory")
-    nvlink: float = _assumed(360e9, "bytes per second between the devices of a host")
-    network: float = _assumed(45e9, "bytes per second between hosts, for each worker")
-    pcie: float = _assumed(50e9, "bytes per second between device and pinned memory")
-    host_reads: float = _assumed(6e9, "bytes per second of other copies on or between hosts")
-    hop_s: float = _assumed(3e-6, "seconds that a collective takes for each worker, besides its bytes")
-    launch_s: float = _assumed(6e-6, "seconds that the host takes to launch a kernel")
-    call_s: float = _assumed(1.5e-6, "seconds that it takes for a view or an allocation")
-    python_s: float = _assumed(PYTHON_S, "seconds that it takes for each call of a function in Python")
-    kernel_s: float = _assumed(2.5e-6, "seconds that the shortest kernel takes")
-    agreement_s: float = _assumed(LEVEL_S, "seconds of an agreement for each level of its tree; 9 workers have one")
-    contention: float = _assumed(0.08, "share by which kernels are slower beside an exchange")
-    multiprocessors: float = _assumed(132, "of a device, among which masked attention divides its heads")
+    product_flops: float = option(600e12, "operations per second in large matrix products")
+    attention_flops: float = option(566e12, "operations per second in attention's forward pass")
+    attention_backward_flops: float = option(470e12, "the same in its backward pass")
+    deterministic_flops: float = option(306e12, "the same in the forward pass of the deterministic kernel")
+    deterministic_backward_flops: float = option(166e12, "the same in its backward pass")
+    device_speed: float = option(4.2e12, "bytes per second that a device reads or writes in its memory")
+    nvlink: float = option(360e9, "bytes per second between the devices of a host")
+    network: float = option(45e9, "bytes per second between hosts, for each worker")
+    pcie: float = option(50e9, "bytes per second between device and pinned memory")
+    host_reads: float = option(6e9, "bytes per second of other copies on or between hosts")
+    hop_s: float = option(3e-6, "seconds that a collective takes for each worker, besides its bytes")
+    launch_s: float = option(6e-6, "seconds that the host takes to launch a kernel")
+    call_s: float = option(1.5e-6, "seconds that it takes for a view or an allocation")
+    python_s: float = option(PYTHON_S, "seconds that it takes for each call of a function in Python")
+    kernel_s: float = option(2.5e-6, "seconds that the shortest kernel takes")
+    agreement_s: float = option(LEVEL_S, "seconds of an agreement for each level of its tree; 9 workers have one")
+    contention: float = option(0.08, "share by which kernels are slower beside an exchange")
+    multiprocessors: float = option(132, "of a device, among which masked attention divides its heads")
     has_mask: bool = False
 
     def with_equal_attention(self) -> "Speeds":

@@ -37,8 +37,8 @@ class FailureKind(IntEnum):
     SLOW = 3
 
 
-def _option(default: float, about: str) -> Any:
-    """Return a dataclass field that is also an option of `elaswave simulate`, with `about` as its help text."""
+def option(default: float, about: str) -> Any:
+    """Return a dataclass field that is also an option of a command, with `about` as its help text."""
     return field(default=default, metadata={"about": about})
 
 
@@ -47,15 +47,15 @@ class Cluster:
     """Devices in nodes in racks, and how often they fail; all hours are means."""
 
     ranks: int
-    per_node: int = _option(8, "devices per node (8)")
-    nodes_per_rack: int = _option(8, "nodes per rack, which fail together (8)")
-    mtbf_h: float = _option(50_000.0, "hours between failures of a device (50000)")
-    hang_share: float = _option(0.1, "share of failures that only the lease detects (0.1)")
-    rack_mtbf_h: float = _option(0.0, "hours between failures of a rack (0: never)")
-    slow_mtbf_h: float = _option(0.0, "hours between slow phases of a device (0: none)")
-    slowdown: float = _option(1.3, "factor by which a slow device takes longer (1.3)")
-    slow_h: float = _option(4.0, "mean hours of a slow phase (4)")
-    repair_h: float = _option(6.0, "mean hours until a device is repaired (6)")
+    per_node: int = option(8, "devices per node (8)")
+    nodes_per_rack: int = option(8, "nodes per rack, which fail together (8)")
+    mtbf_h: float = option(50_000.0, "hours between failures of a device (50000)")
+    hang_share: float = option(0.1, "share of failures that only the lease detects (0.1)")
+    rack_mtbf_h: float = option(0.0, "hours between failures of a rack (0: never)")
+    slow_mtbf_h: float = option(0.0, "hours between slow phases of a device (0: none)")
+    slowdown: float = option(1.3, "factor by which a slow device takes longer (1.3)")
+    slow_h: float = option(4.0, "mean hours of a slow phase (4)")
+    repair_h: float = option(6.0, "mean hours until a device is repaired (6)")
 
     def __post_init__(self) -> None:
         for name in ("ranks", "per_node", "nodes_per_rack"):

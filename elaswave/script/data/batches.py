@@ -27,11 +27,11 @@ from elaswave.script.data.own_iteration import warn_if_bypassed
 from elaswave.script.data.permutations import LARGE_SAMPLES, is_plain
 from elaswave.script.data.seeds import BEFORE_BATCHES, DATA, generators_of, seed_all
 from elaswave.script.data.streams import AsRank, Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
+from elaswave.script.variables.objects import ARRAYS
 from elaswave.script.variables.values import digest_of
 from elaswave.state.mapped_tensors import bytes_of
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
-ARRAYS = torch.Tensor, np.ndarray
 OBJECT_DEPTH = 3  # with the next two, limits what is compared of a sample that is an object
 PARTS_MAX = 16
 ELEMENTS_MAX = 1 << 16

@@ -21,12 +21,11 @@ import torch
 from elaswave.base.device_copies import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
 from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.loops import WeighAll, weigh
+from elaswave.base.splitmix import MASK
 
 BLOCK = 1 << 16
 """Number of positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level
 cache."""
-
-_MASK = (1 << 64) - 1
 
 
 def flat(tensor: torch.Tensor) -> torch.Tensor:
@@ -51,7 +50,7 @@ def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor
         if tensor.numel() != size:
             raise ValueError(f"{name} has {tensor.numel()} elements, its ranges have {size}")
         total += _kind_weight(name) * weigh(tensor, pieces, _table())
-    return total & _MASK
+    return total & MASK
 
 
 def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
@@ -182,7 +181,7 @@ class Digests:
 
     def note(self, key: Hashable, value: int) -> None:
         """Add a known value to the digest with this key."""
-        self._totals[key] = (self._totals.get(key, 0) + value) & _MASK
+        self._totals[key] = (self._totals.get(key, 0) + value) & MASK
 
     def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
         """Add flat tensors to the digest with this `key`.
@@ -325,7 +324,7 @@ def _blocks_on(device: torch.device, first: int, last: int) -> torch.Tensor:
 
 
 def combine(digests: Iterable[int]) -> int:
-    return sum(digests) & _MASK
+    return sum(digests) & MASK
 
 
 @lru_cache(maxsize=256)
