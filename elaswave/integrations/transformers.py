@@ -57,6 +57,7 @@ from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.integrations.trl.evaluation import generation_of
 from elaswave.job import Job
+from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.legacy.trainer_step_size import keep_step_size
 from elaswave.script.loop.step import Step
@@ -94,6 +95,7 @@ class Elastic(_AnyTrainer):
         """Refuse arguments that aren't elastic, hide a request for sharding from transformers, and set up the base."""
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
+        adopt_timeout(args.ddp_timeout_delta)
         check_assigned_methods()
         drop_repeated_hooks()
         self.__sharding = take_sharding(args)
@@ -111,7 +113,8 @@ class Elastic(_AnyTrainer):
         rollouts.prepare_construction(self, args)
         role.end_main_tasks()
         remove_plugin()  # of an earlier Trainer
-        with replaced(args, fsdp=training_arguments.fsdp_when_off):
+        # The job saves at a stop, and transformers' handler of SIGTERM would displace the job's.
+        with replaced(args, fsdp=training_arguments.fsdp_when_off, enable_jit_checkpoint=False):
             super().__init__(model, args, *rest, **more)
         self.__fsdp: FsdpState | None = None
         if self.__sharding is not None and self.__sharding.is_fsdp2:

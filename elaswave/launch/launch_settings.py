@@ -6,6 +6,7 @@ import os
 import secrets
 import socket
 from collections.abc import Mapping, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from elaswave.config import Config, Elasticity, from_mapping, load_command
 from elaswave.config.given import given_to_launcher, launcher_overrides
 from elaswave.config.loading import apply_overrides
 from elaswave.config.schema import Checkpoint
+from elaswave.control.detector import UNKNOWN_SHARE
 from elaswave.errors import ConfigError
 from elaswave.run import run_folder
 
@@ -51,6 +53,7 @@ a process group, then 0."""
 FOLLOWED_VARIABLE = (
     "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
 )
+TORCH_TIMEOUTS_S = (600, 1800)  # the defaults for NCCL and gloo, which frameworks pass on unasked
 TORCH_CONF_KEYS = frozenset(
     {
         "timeout",
@@ -157,6 +160,15 @@ def variables_for_workers(settings: Elasticity) -> dict[str, str]:
     """
     values = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
     return {ELASTICITY_VARIABLE: json.dumps(values)} if values else {}
+
+
+def adopt_timeout(timeout: timedelta | None) -> None:
+    """Let this worker's later jobs wait for a busy rank for as long as a script has asked its process group to."""
+    if timeout is None or timeout.total_seconds() in TORCH_TIMEOUTS_S:
+        return
+    settings = elasticity_of({}, os.environ)
+    timeout_s = max(settings.collective_timeout_s, min(timeout / UNKNOWN_SHARE, timedelta(days=1)).total_seconds())
+    os.environ.update(variables_for_workers(settings.model_copy(update={"collective_timeout_s": timeout_s})))
 
 
 def with_launcher_settings(config: Config, environ: Mapping[str, str], training: int = 0) -> Config:

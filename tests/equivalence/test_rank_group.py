@@ -42,6 +42,7 @@ def test_subgroups_a_norm_a_trigger_and_a_collators_rank_give_what_torchrun_give
     stock = run(tmp_path / "stock")
     assert healthy["steps"] == stock["steps"] == 8
     assert healthy["coalesced"] == stock["coalesced"]
+    assert healthy["probed"] == stock["probed"]
     assert is_close(healthy["weights"], stock["weights"])
 
 

@@ -1,5 +1,7 @@
 """An unedited script of Accelerate with 3 ranks that uses subgroups, SyncBatchNorm, a trigger, and a collator's rank.
 
+Its batches also make the calls whose contract is easily broken.
+
 KILLS="rank step place,..." kills each of these ranks once.
 """
 
@@ -8,6 +10,7 @@ import os
 import signal
 from pathlib import Path
 
+import numpy as np
 import torch
 import torch.distributed as dist
 import torch.distributed.nn
@@ -29,6 +32,20 @@ def collate(rows):
     return torch.stack(rows) + dist.get_rank() / dist.get_world_size()
 
 
+def probe(output):
+    """Return results that follow torch's contract, and a term of the loss."""
+    counts, parts = np.ones(2) + dist.get_rank(), [None] * 3
+    dist.all_gather_object(parts, counts)
+    counts[:] = 0
+    table = output.detach().mean() * torch.linspace(0, 1, 600_000).view(2, -1).t()  # of several slices
+    dist.all_reduce(summed := table.contiguous())
+    saved = torch.linspace(0, 1, 600_000) * (1 + dist.get_rank())
+    term = (saved * output.mean()).mean() + (summed.mean() * output).mean()
+    dist.broadcast(saved, 1)  # the backward pass needs it
+    gathered = torch.compile(lambda x: torch.cat(dist.nn.all_gather(x)), backend="eager")(torch.ones(1))
+    return [sum(parts).tolist(), saved[-1].item(), gathered.tolist()], term
+
+
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(3, 4), SyncBatchNorm(4), torch.nn.Linear(4, 2))
 loader = torch.utils.data.DataLoader(torch.randn(96, 3), 2, collate_fn=collate)
@@ -38,8 +55,9 @@ for step, x in enumerate(loader, 1):
         accelerator.set_trigger()
     output = model(x)
     centered = output - dist.nn.all_reduce(output.mean(0), group=own_group)
+    probed, term = probe(output)
     die_once(step, "batch")
-    accelerator.backward(centered.square().mean() + accelerator.reduce(output.sin().mean(), "mean"))
+    accelerator.backward(centered.square().mean() + term + accelerator.reduce(output.sin().mean(), "mean"))
     optimizer.step()
     optimizer.zero_grad()
     with accelerator.main_process_first():
@@ -54,5 +72,5 @@ with dist._coalescing_manager():
 with dist._coalescing_manager():
     dist.reduce_scatter_single(scattered, own)
 coalesced = [*gathered.tolist(), *accelerator.gather(scattered).tolist()]
-for key, value in {"steps": step, "weights": weights, "coalesced": coalesced}.items():
+for key, value in {"steps": step, "weights": weights, "coalesced": coalesced, "probed": probed}.items():
     os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())

@@ -41,6 +41,7 @@ from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
+from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.state.checkpoint import remote, updates
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ class Accelerator(accelerate.Accelerator):
         self.__places_batches = self.device_placement
         if self.__sharded is not None:
             self.__sharded.configure(self)
+        adopt_timeout(self.init_handler and self.init_handler.timeout)
         self.__job = launched.hold_job(job, seed)
         if self.__sharded is not None:
             self.__sharded.join(self.__job, self)

@@ -103,8 +103,12 @@ class ElasticIteration:
         """`DataLoader`, as in Accelerate. It doesn't look up the rank, as `isinstance` may read this at any time."""
         return DataLoader
 
+    def __copy__(self) -> Any:
+        return self.rank_loaders.for_script()
+
     def __reduce__(self) -> Any:
-        return type(self), (self.rank_loaders,)
+        """Let a pickle or a deep copy be Accelerate's own loader for the rank, without the job."""
+        return copy.copy, (self.rank_loaders.of_rank(self.rank_loaders.loops.wait_for_data_rank()),)
 
     def __len__(self) -> int:
         return len(self.rank_loaders.loops)

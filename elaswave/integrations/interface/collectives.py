@@ -17,6 +17,7 @@ from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.script.legacy import corrections
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.passes import Combine
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World
@@ -57,10 +58,11 @@ class Collectives:
         self.knows_rank = False
         self.is_in_share = False
 
-    def collect(self, name: str, value: Any, *, source: int | None) -> list[Any]:
+    def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
         """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
 
-        Returns the values of all ranks, or a list of one value if that is all the caller needs.
+        Returns the values of all ranks, or a list of one value if that is all the caller needs. In a batch, that may
+        be the result of `combine`.
         """
         place = self._world.place
         if place is Place.ALONE:
@@ -71,7 +73,7 @@ class Collectives:
         caller = calling_frame()
         call = describe_call(name, caller)
         if place is Place.BATCH:
-            return self.gather_in_batch(call, value, is_of_script=caller is None or not is_framework(caller))
+            return self.gather_in_batch(call, value, combine, is_of_script=caller is None or not is_framework(caller))
         rank = self._world.rank
         values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source) or {}
         if source is not None and (source in values or not values):
@@ -87,7 +89,9 @@ class Collectives:
             self._world.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
 
-    def gather_in_batch(self, call: str, value: Any, *, is_of_script: bool) -> list[Any]:
+    def gather_in_batch(
+        self, call: str, value: Any, combine: Combine | None = None, *, is_of_script: bool
+    ) -> list[Any]:
         """Return the values of all ranks for a collective within a batch.
 
         A batch whose results are discarded, as in a replay, gets its own value for every rank.
@@ -100,9 +104,10 @@ class Collectives:
             if is_of_script and loop.collectives.were_imitated:
                 self._world.tell(corrections.REAL_COLLECTIVES)
             exchange.check_storable(call, value)
-            values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size)
+            values = model_parallel.gather_in_batch(loop, call, tree_map(_detached, value), self._world.size, combine)
             if is_of_script and loop.collectives.is_between_batches and not loop.script.will_put_back:
-                self._review(call, values or [value], is_true=values is not None)
+                # A combined result that differs from this rank's value shows that the ranks differ.
+                self._review(call, [value, *(values or ())], is_true=values is not None)
             if values is not None:
                 return values
             if is_of_script and not loop.script.will_put_back:

@@ -7,6 +7,7 @@ which divides a model among processes. Without such a model that code finds no g
 
 import inspect
 import itertools
+import sys
 from collections.abc import Callable
 from functools import wraps
 from typing import Any, NoReturn
@@ -21,6 +22,7 @@ from elaswave.integrations.interface.peer_objects import PeerUnpickler
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.process_group import OWN_GROUP_REFUSAL, RankGroup, asking_parallelism, present
 from elaswave.integrations.interface.world import World
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import replace_everywhere
 from elaswave.links.process_group import ElasticProcessGroup
 
@@ -37,11 +39,16 @@ DEFAULT_GROUP = Patch(
         "torch.distributed:broadcast_object_list",
         "torch.distributed:scatter_object_list",
     ),
-    reads=("torch.distributed.distributed_c10d:{_world, _register_process_group}",),
+    reads=(
+        "sys:_getframe",
+        "torch:_disable_dynamo",
+        "torch._C._dynamo.eval_frame:{_FrameAction, _FrameExecStrategy, set_code_exec_strategy}",
+        "torch.distributed.distributed_c10d:{_world, _register_process_group}",
+    ),
     reason=(
         "The default group has the script's ranks, and outlasts a training. A group of a device mesh tells its own "
         "rank. A worker that has all batches of an evaluation sees no group. torch would unpickle objects, which come "
-        "from peers and checkpoints."
+        "from peers and checkpoints. `torch.compile` fails in a group's methods, so it skips them."
     ),
     tested="torch",
     switch=(
@@ -49,6 +56,10 @@ DEFAULT_GROUP = Patch(
     ),
 )
 PICKLING = ("all_gather_object", "gather_object", "broadcast_object_list", "scatter_object_list")
+SAVES_ALONE = (
+    "needs a sharded model, or else all ranks would write the same file",
+    "call it on rank 0 with no_dist=True, and gather what the other ranks have first",
+)
 
 
 class NoStore(dist.Store):
@@ -80,6 +91,10 @@ class DefaultGroup:
     def install(self) -> None:
         """Patch `torch.distributed`, so that `_choose` picks the default group at each use; see `DEFAULT_GROUP`."""
         DEFAULT_GROUP.check()
+        frames = torch._C._dynamo.eval_frame
+        # A wrapper against tracing would add frames to those that tell who asks for a rank.
+        for method in filter(inspect.isfunction, vars(RankGroup).values()):
+            frames.set_code_exec_strategy(method.__code__, frames._FrameExecStrategy(*[frames._FrameAction.SKIP] * 2))
         self._of_ranks = RankGroup(self._world, self._of_workers)
         is_initialized = c10d.is_initialized
         replacements = {id(getattr(dist, name)): self._without_pickle(getattr(dist, name)) for name in PICKLING}
@@ -140,8 +155,19 @@ class DefaultGroup:
         c10d._world.pg_group_ranks[group] = {rank: index for index, rank in enumerate(group.members)}
 
     def _is_initialized(self) -> bool:
-        """Return whether there is a default group. A worker that has the data of all ranks needs none."""
+        """Return whether there is a default group. A worker that has the data of all ranks needs none.
+
+        Raises NotElastic if `torch.distributed.checkpoint` would find none, and so save as the only process.
+        """
         group = self._choose()
+        if (
+            group is None
+            and asking_parallelism() == "torch.distributed.checkpoint.state_dict_saver"
+            and not sys._getframe(2).f_locals.get("no_dist")  # `async_save` asks in any case
+            and (this_worker.is_unedited or self._has_framework())
+            and self._world.has_other_ranks
+        ):
+            raise NotElastic("torch.distributed.checkpoint", "save", *SAVES_ALONE)
         if group is not self._of_ranks:
             return group is not None
         return (self._world.has_other_ranks and not self._is_hidden()) or present.call is not None
@@ -164,6 +190,7 @@ class DefaultGroup:
         """Wrap an object collective, so that it calls the `RankGroup` method of that name, which doesn't pickle."""
         group_index = [*inspect.signature(plain).parameters].index("group")
 
+        @torch._disable_dynamo
         @wraps(plain)
         def collective(*arguments: Any, **options: Any) -> Any:
             group = (arguments[group_index] if len(arguments) > group_index else options.get("group")) or self._choose()

@@ -4,6 +4,7 @@ from typing import Any
 
 from elaswave.integrations.interface import exchange
 from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.passes import Combine
 from elaswave.state import states
 
 
@@ -28,14 +29,14 @@ def meet_in_batch(loop: Loop, size: int) -> bool:
     return loop.collectives.meet(size // partners)
 
 
-def gather_in_batch(loop: Loop, call: str, value: Any, size: int) -> list[Any] | None:
+def gather_in_batch(loop: Loop, call: str, value: Any, size: int, combine: Combine | None) -> list[Any] | None:
     """Gather a value from all ranks within a batch; see `BatchCollectives.gather`.
 
     A model-parallel group is always complete, so it contributes the values of its ranks as one.
     """
     partners = loop.assignment.partners
     if partners == 1:
-        return loop.collectives.gather(call, value, size)
+        return loop.collectives.gather(call, value, size, combine)
     engine: Any = loop.engine
     engine.launch_posted()
     own = engine.communicate(lambda: states.all_gather(engine.group_along("partners"), value, loop.member.device))

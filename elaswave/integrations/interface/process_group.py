@@ -7,12 +7,16 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+from torch.utils._pytree import tree_structure
 
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
@@ -20,7 +24,10 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.reductions import reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
-from elaswave.links.process_group import completed_work
+from elaswave.launch.launch_settings import adopt_timeout
+from elaswave.links.process_group import Tensors, completed_work
+from elaswave.script.loop.passes import Combine, copy_of
+from elaswave.state import states
 
 RANK_GROUP = Patch(
     name="rank-group",
@@ -47,6 +54,7 @@ RELAYS = frozenset(
         *(f"torch.distributed.{name}" for name in ("distributed_c10d", "c10d_logger", "_functional_collectives")),
         *(f"elaswave.integrations.interface.{name}" for name in ("default_group", "process_group")),
         *("elaswave.launch.unedited.frameworks", "typing_extensions", "warnings"),
+        *("torch._compile", "torch._dynamo.eval_frame"),
     }
 )
 OF_SCRIPTS = ("torch.distributed.nn.functional", "elaswave.integrations.sharding.zero_functions")
@@ -68,8 +76,9 @@ SEES_ONE_PROCESS = (
 )
 OF_OTHER_RANK = ("has the subgroup of the rank that this worker was before a failure", "resume with all workers")
 NOT_TOGETHER = ("meets another call of a rank outside of its group", "let all ranks call it, each in its own group")
+UNEVEN_GATHER = "the ranks give {name} different numbers of rows, so those of other ranks are repeated or cut"
+SLICE_ELEMENTS = 1 << 18  # in a batch, a larger tensor is reduced or broadcast in slices of this size
 
-Tensors = Sequence[torch.Tensor]
 _AnyGroup: Any = dist.ProcessGroup  # its stubs have overloads that torch never calls on a subclass
 
 
@@ -179,9 +188,10 @@ class RankGroup(_AnyGroup):
     rank = getRank = claim_rank
     size = getSize
 
-    def new_group(self, ranks: list[int], **_: Any) -> "RankGroup | None":
+    def new_group(self, ranks: list[int], timeout: timedelta | None = None, **_: Any) -> "RankGroup | None":
         """Return a group of these ranks, or None if this one isn't among them. torch calls this on every rank."""
         self._check_has_ranks("new_group")
+        adopt_timeout(timeout)
         has_all = ranks == [*range(self._world.size)]
         if not has_all and not self._world.subgroups.join(ranks, is_sharded=self._workers() is not None):
             return None
@@ -249,7 +259,25 @@ class RankGroup(_AnyGroup):
             return self._world.broadcast(self._begin(operation), value, root)
         return self._of_all(operation, value)[root]
 
+    def _is_sliced(self, tensor: torch.Tensor) -> bool:
+        """Return whether a tensor is reduced or broadcast by `_in_slices`.
+
+        Subgroups may have tensors of different sizes, and outside of batches the journal has one entry for a call.
+        """
+        return tensor.numel() > SLICE_ELEMENTS and self._ranks is None and self._world.place is Place.BATCH
+
+    def _in_slices(self, operation: str, tensor: torch.Tensor, combine: Combine) -> torch.Tensor:
+        """Combine the tensors of all ranks slice by slice, so that the memory doesn't grow with their number."""
+        name = f"{self._begin(operation)}[{tensor.numel()}]"  # so that calls with other sizes don't match
+        result = tensor.detach().clone(memory_format=torch.contiguous_format)
+        for own in result.view(-1).split(SLICE_ELEMENTS):
+            parts = self._world.collectives.collect(name, own, source=None, combine=combine)
+            own.copy_(parts[0] if len(parts) == 1 else combine(parts))
+        return result
+
     def _reduced(self, operation: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+        if self._is_sliced(tensor):
+            return self._in_slices(operation, tensor, partial(_reduced, operation, opts=opts))
         parts = self._of_all(operation, tensor.detach(), needs_all=False)
         return _reduced(operation, [part.to(tensor.device) for part in parts], opts)
 
@@ -260,6 +288,8 @@ class RankGroup(_AnyGroup):
         is_filled_up = self._world.may_have_smaller_batch and all(part.numel() for part in parts)
         if takes_uneven_parts and not is_filled_up and any(part.numel() != tensor.numel() for part in parts):
             raise _Unfitting(*parts)
+        if not self._world.may_have_smaller_batch and any(part.numel() != tensor.numel() for part in parts):
+            self._world.tell(UNEVEN_GATHER.format(name=operation))
         return parts
 
     def _for_this_rank(self, output: torch.Tensor, parts: Tensors) -> torch.Tensor:
@@ -275,15 +305,17 @@ class RankGroup(_AnyGroup):
     def allreduce(self, tensors: Tensors, opts: Any = None) -> dist.Work:
         return _filled(tensors, [self._reduced("all_reduce", tensor, opts) for tensor in tensors])
 
-    def allreduce_coalesced(self, tensors: Tensors, opts: Any = None) -> dist.Work:
-        return _filled(tensors, [self._reduced("all_reduce_coalesced", tensor, opts) for tensor in tensors])
-
     def reduce(self, tensors: Tensors, opts: Any) -> dist.Work:
         results = [self._reduced("reduce", tensor, opts) for tensor in tensors]
         return _filled(tensors, results if self.rank() == opts.rootRank else tensors)
 
     def broadcast(self, tensors: Tensors, opts: Any) -> dist.Work:
-        return _filled(tensors, [self._of_root("broadcast", tensor.detach(), opts.rootRank) for tensor in tensors])
+        (tensor,) = tensors
+        if self._is_sliced(tensor):
+            return _filled(tensors, [self._in_slices("broadcast", tensor, itemgetter(opts.rootRank))])
+        result = self._of_root("broadcast", tensor.detach(), opts.rootRank)
+        # Elsewhere another size is the script's mistake, for which `reshape` raises an error.
+        return _filled(tensors, [result if self._world.may_have_smaller_batch else result.reshape(tensor.shape)])
 
     def allgather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any = None) -> dist.Work:
         self._check_room(outputs[0])
@@ -300,6 +332,10 @@ class RankGroup(_AnyGroup):
         self._check_room(outputs[0] if outputs else ())
         parts = self._gathered("gather", inputs[0])
         return _filled(outputs[0], parts) if outputs else completed_work([])
+
+    def gather_single(self, output: torch.Tensor, input: torch.Tensor, opts: Any) -> dist.Work:
+        is_root = self.rank() == opts.rootRank
+        return self.all_gather_single(output if is_root else input.new_empty(self.size() * input.numel()), input)
 
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> dist.Work:
         # In a guess or a replay, this rank's own parts stand in for the root's.
@@ -335,6 +371,7 @@ class RankGroup(_AnyGroup):
             self.reduce_scatter_single(output, given, opts)
         return completed_work([*outputs])
 
+    allreduce_coalesced = allreduce
     all_gather_single_coalesced = allgather_into_tensor_coalesced  # names in other releases of torch
     reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced
     _allgather_base = all_gather_single
@@ -374,13 +411,13 @@ class RankGroup(_AnyGroup):
 
     def all_gather_object(self, object_list: list[Any], obj: Any, *_: Any, **__: Any) -> None:
         self._check_room(object_list)
-        object_list[: self.size()] = self._of_all("all_gather_object", obj)
+        object_list[: self.size()] = self._of_all("all_gather_object", copy_of(self._checked(obj)))
 
     def gather_object(self, obj: Any, object_gather_list: list[Any] | None = None, *_: Any, **__: Any) -> None:
-        (object_gather_list or [])[: self.size()] = self._of_all("gather_object", obj)
+        (object_gather_list or [])[: self.size()] = self._of_all("gather_object", copy_of(self._checked(obj)))
 
     def broadcast_object_list(self, object_list: list[Any], src: int | None = None, *_: Any, **options: Any) -> None:
-        object_list[:] = self._of_root("broadcast_object_list", [*object_list], self._root(src, options))
+        object_list[:] = self._of_root("broadcast_object_list", self._checked([*object_list]), self._root(src, options))
 
     def scatter_object_list(
         self,
@@ -390,8 +427,15 @@ class RankGroup(_AnyGroup):
         *_: Any,
         **options: Any,
     ) -> None:
-        own = [*(scatter_object_input_list or [None] * self.size())]
+        own = copy_of(self._checked([*(scatter_object_input_list or [None] * self.size())]))
         scatter_object_output_list[0] = self._of_root("scatter_object_list", own, self._root(src, options))[self.rank()]
+
+    def _checked(self, value: Any) -> Any:
+        """Return an object that is to be sent; raise NotElastic if a part of it would arrive with another class."""
+        is_sent = self.size() > 1 and states.is_storable(value)
+        if is_sent and tree_structure(states.from_storable(states.storable(value))) != tree_structure(value):
+            raise NotElastic("a collective", "for objects", "would lose a container's class", "send a plain one")
+        return value
 
     def _root(self, src: int | None, options: dict[str, Any]) -> int:
         """Return the source's rank in this group, which torch's functions take as a global rank or as `group_src`."""
@@ -415,7 +459,6 @@ def _filled(outputs: Tensors, parts: Tensors) -> dist.Work:
     """Copy the parts of a result into the caller's tensors, and return the completed work."""
     for output, part in zip(outputs, parts, strict=True):
         # As with torch's own backends, autograd doesn't learn that a tensor of its graph has changed.
-        target = output.data if output.requires_grad else output
         with torch.inference_mode(output.is_inference()):
-            target.copy_(with_rows_of(output, part.detach()).reshape(output.shape))
+            output.data.copy_(with_rows_of(output, part.detach()).reshape(output.shape))
     return completed_work([*outputs])

@@ -9,9 +9,18 @@ from torch.distributed import ReduceOp
 
 from elaswave.errors import NotElastic
 
+
+def _average(stacked: torch.Tensor) -> torch.Tensor:
+    """Average as `ReduceOp.AVG` does: integers are divided exactly, and float16 doesn't overflow in the sum."""
+    if stacked.is_floating_point() or stacked.is_complex():
+        return stacked.sum(0, dtype=torch.float32 if stacked.dtype is torch.float16 else None) / len(stacked)
+    return stacked.sum(0).div(len(stacked), rounding_mode="trunc")
+
+
 REDUCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "sum": lambda stacked: stacked.sum(0, dtype=stacked.dtype),
     "mean": lambda stacked: stacked.sum(0) / len(stacked),
+    "avg": _average,
     "max": lambda stacked: stacked.amax(0),
     "min": lambda stacked: stacked.amin(0),
     "product": lambda stacked: stacked.prod(0, dtype=stacked.dtype),
@@ -32,6 +41,6 @@ def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.T
 def reduction_of(operation: Any) -> str:
     """Return the key in `REDUCTIONS` for a `ReduceOp`, a function such as `torch.sum`, or a name such as "avg"."""
     if isinstance(operation, ReduceOp | ReduceOp.RedOpType):
-        operation = next(name for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
+        return next(name.lower() for name, kind in ReduceOp.RedOpType.__members__.items() if operation == kind)
     name = str(getattr(operation, "__name__", operation or "sum")).lower()
     return "mean" if name == "avg" else name

@@ -516,14 +516,6 @@ class World:
             return exchange.offer_after_training(membership, call, rank, parts)
         return self._before.offer(call, parts, self._role.job)
 
-    @property
-    def has_gathered(self) -> bool:
-        """Whether the script has called a collective in the present evaluation.
-
-        A script must do that on every worker, so all then take part in the evaluation.
-        """
-        return self.collectives.has_gathered
-
     def expect_collective_in_backward(self) -> None:
         """Stop overlapping this step's gradient reduction with backward passes, which may call a collective."""
         loop = self.loop

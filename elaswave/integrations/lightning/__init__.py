@@ -34,6 +34,7 @@ from elaswave.integrations.lightning.package import (
     of_trainer,
 )
 from elaswave.integrations.lightning.trainer import TrainerStrategy
+from elaswave.launch.launch_settings import adopt_timeout
 
 LIGHTNING_CONNECTORS = Patch(
     name="lightning-connectors",
@@ -134,6 +135,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
         has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
         if launched.has_launcher() or launched.unedited_script:
+            adopt_timeout(getattr(strategy, "_timeout", None))
             if asks_for_sharding(strategy):
                 strategy = sharded_strategy(strategy, kind, more.get("precision"))
             strategy = elastic_strategy(strategy) if launched.unedited_script else strategy

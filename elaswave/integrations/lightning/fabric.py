@@ -3,7 +3,7 @@
 import copy
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any
+from typing import Any, Self
 from weakref import WeakSet
 
 import torch
@@ -48,14 +48,18 @@ POSITION_KEY = "elaswave"  # position of the training in a checkpoint
 class PreparedLoader:
     """A proxy of the loader that Fabric has made for a rank, whose batches come from the job. Fabric wraps it."""
 
+    __slots__ = ("__dict__", "__loops", "__weakref__")  # Fabric's wrapper copies the `__dict__`, and may be pickled
+
     def __init__(self, of_rank: DataLoader, loops: Loader) -> None:
         vars(self).update(vars(of_rank))  # Fabric's wrapper copies them from there
         self.__loops = loops
 
     def __getattr__(self, name: str) -> Any:
-        if not vars(self) or name == "__setstate__":
-            raise AttributeError(name)
         return getattr(self.__loops.loader, name)
+
+    def __reduce__(self) -> Any:
+        """Let a pickle or a copy be the rank's plain loader, without the job."""
+        return copy.copy, (self.__loops.share_of(self.__loops.wait_for_data_rank()).loader,)
 
     def __len__(self) -> int:
         return len(self.__loops)
@@ -126,6 +130,14 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
         role.follow_job(self.job, self.__update_role)
         self.__update_role()
 
+    def __reduce__(self) -> Any:
+        """Let a pickle be Fabric's own strategy, without the job. Every module that is set up holds its strategy."""
+        return copy.copy, (of_fabric.DDPStrategy(self.accelerator, self.parallel_devices, precision=self.precision),)
+
+    def __deepcopy__(self, _: Any) -> Self:
+        """Return this strategy, as a copy of a module belongs to the same job."""
+        return self
+
     def __update_role(self) -> None:
         """Give `rank_zero_only` and the samplers this worker's present rank. Only the main worker logs as rank 0."""
         rank_zero_only.rank = 0 if role.is_main() else world.rank or 1
@@ -186,7 +198,9 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
                 if training.is_step_complete:
                     kind.step(instance, *args, **more)
 
-            scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
+            # A pickle or a copy is a plain scheduler.
+            methods = {"step": step, "__reduce__": lambda instance: (object.__new__, (kind,), vars(instance))}
+            scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, **methods})
         return module, optimizers, scheduler
 
     @property

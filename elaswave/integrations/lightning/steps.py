@@ -1,5 +1,6 @@
 """The steps of a job, as the training loader of Lightning's Trainer."""
 
+import copy
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -43,6 +44,10 @@ class StepLoader:
     def __getattr__(self, name: str) -> Any:
         """Return an attribute of the loader that this rank has with DDP, for scripts that ask the Trainer's loader."""
         return getattr(vars(self).get("_of_rank"), name)
+
+    def __reduce__(self) -> Any:
+        """Let a pickle or a copy be the loader that this rank has with DDP, without the job."""
+        return copy.copy, (self._of_rank,)
 
     def __len__(self) -> int:
         """Return a rank's number of batches; `ENDLESS` if unknown, as the Trainer would otherwise read ahead."""

@@ -11,7 +11,11 @@ from elaswave.launch.worker.arrival import has_one_node
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str, str]] = {
     "auto_find_batch_size": (bool, "a step must be the same on every worker", "set per_device_train_batch_size"),
-    "enable_jit_checkpoint": (bool, "at SIGTERM a worker finishes its step, and the others continue", "leave it out"),
+    "enable_jit_checkpoint": (
+        lambda value: value and not launched.has_launcher(),
+        "is served by the job's launcher",
+        "start the script with `elaswave run`",
+    ),
     "train_sampling_strategy": (
         lambda value: value == "batch_rebalance",
         "is not elastic",

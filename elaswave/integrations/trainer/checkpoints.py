@@ -53,7 +53,7 @@ class Checkpoints:
         args = self.trainer.args
         is_resumed_here = resumed is not None and Path(resumed).resolve() == self._folder.resolve()
         runtime.saved_step = self.trainer.state.global_step if is_resumed_here else 0
-        if args.save_strategy == "no":
+        if args.save_strategy == "no" and not getattr(args, "enable_jit_checkpoint", False):
             return
         runtime.own_folder(args.output_dir, has_shards=self.files is not None and not args.save_only_model)
         if not can_resume:

@@ -33,7 +33,8 @@ STAND_INS = 11  # the one in which a job ends rather than train by a collective 
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
 OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
 BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
-NEWEST = BATCH_HOOKS
+GROUP_CONTRACT = 15  # the one in which gathered objects are copies, and `ReduceOp.AVG` is exact
+NEWEST = GROUP_CONTRACT
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "

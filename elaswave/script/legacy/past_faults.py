@@ -11,6 +11,7 @@ from typing import NamedTuple
 from elaswave.script.legacy.corrections import (
     BARRIERS,
     BATCH_HOOKS,
+    GROUP_CONTRACT,
     OWN_LOADERS,
     PROCESS_GROUP,
     SET_EPOCH,
@@ -36,6 +37,7 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("gathered objects, ReduceOp.AVG, and dcp.save of an unsharded model", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("initial weights that differed between the ranks", BATCH_HOOKS, Trait.SHARDED),
     Fault("a rank that the model has stored, in batches of a missing rank", BATCH_HOOKS, Trait.FRAMEWORK),
     Fault("Lightning's on_train_batch_start and on_train_batch_end", BATCH_HOOKS, Trait.FRAMEWORK),

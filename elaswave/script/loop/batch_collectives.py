@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.exit_report import this_worker
-from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Knowledge, Report, Result, after_pass
+from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Combine, Knowledge, Report, Result, after_pass
 from elaswave.script.loop.stored_ranks import StoredRanks
 from elaswave.state import states
 
@@ -218,11 +218,11 @@ class BatchCollectives:
         if "gather" in call.partition(" ")[0]:
             self._stored_ranks.note_gather()
 
-    def gather(self, call: str, value: Any, size: int) -> list[Any] | None:
+    def gather(self, call: str, value: Any, size: int, combine: Combine | None = None) -> list[Any] | None:
         """Return the values of all `size` ranks for a collective in a batch; guesses if they can't be exchanged now.
 
         `call` begins with the collective's name, and `value` is this rank's part. Returns None if the call is no part
-        of a batch's work, and the others can't answer it.
+        of a batch's work, and the others can't answer it. With `combine`, exchanged values are replaced by its result.
         """
         batch = self._batch
         if batch is None:
@@ -235,7 +235,8 @@ class BatchCollectives:
         self.has_called |= batch.has_begun
         while len(attempt.calls) == self._known(place).num_certain and self._can_exchange(batch, size):
             if (values := self._exchange(name, value)) is not None:
-                self._knowledge[place] = self._known(place).with_result(Result(name, values))
+                result = Result(name, values if combine is None else [combine(values)])
+                self._knowledge[place] = self._known(place).with_result(result)
         known = self._known(place)
         is_repetition = self._has_results and batch.has_begun and not batch.is_own
         attempt.knowledge = known._replace(num_certain=len(known.results)) if is_repetition else known

@@ -20,6 +20,9 @@ from elaswave.state import state_copies, states
 CERTAIN = "certain"  # in place of the digest of an answer that was no guess
 UNEQUAL_CALLS = "is called by rank {}, but not at that place by rank {}"
 
+Combine = Callable[[list[Any]], Any]
+"""A function that makes one value of those of all ranks, such as their sum, so that they needn't be kept."""
+
 
 class Call(NamedTuple):
     """One rank's call of a collective. `answer` is a digest of what it got, and empty if it got nothing."""
@@ -38,7 +41,7 @@ class Report(NamedTuple):
 
 
 class Result(NamedTuple):
-    """The result of a collective: its name, and the values by rank."""
+    """The result of a collective: its name, and the values by rank, or the one value that a `Combine` made of them."""
 
     name: str
     values: Sequence[Any]
@@ -142,12 +145,19 @@ class Attempt:
             self._may_guess = True
 
     def gather(self, name: str, value: Any) -> list[Any]:
-        """Record this rank's call, and return the values of all ranks: certain ones if known, or else a guess."""
+        """Record this rank's call, and return the values of all ranks: certain ones if known, or else a guess.
+
+        For a certain result whose values are combined, the list has only that one.
+        """
         index = len(self.calls)
         results = self.knowledge.results
         known = results[index] if index < len(results) and results[index].name == name else None
         if known is not None and index < self.knowledge.num_certain:
             values = known.values
+            if len(values) < self._ranks:
+                # After a failure another rank may lack the result, and then needs this rank's own value.
+                self.calls.append(Call(name, copy_of(value), CERTAIN))
+                return [*values]
             self.calls.append(Call(name, values[self._rank], CERTAIN))
         elif self._may_guess:
             values = self._guess(copy_of(value), known)
@@ -162,7 +172,7 @@ class Attempt:
 
         This rank's value stands in for one that is unknown, or whose shapes or dtypes differ from it.
         """
-        earlier = [own] * self._ranks if known is None else known.values
+        earlier = [own] * self._ranks if known is None or len(known.values) < self._ranks else known.values
         layout = _layout_of(own)
         return [
             own if rank == self._rank or _layout_of(value) != layout else value for rank, value in enumerate(earlier)

@@ -21,6 +21,7 @@ def test_their_copies_have_nothing_of_the_job(tmp_path):
 
     def make_copies(_, module):
         data = pickle.dumps((saver, module))
+        assert pickle.loads(pickle.dumps(module.trainer.train_dataloader)).batch_size == 1
         assert b"elaswave." not in data
         copies.extend([pickle.loads(data), copy.deepcopy((saver, module))])
         torch.save(module, io.BytesIO())
@@ -42,3 +43,14 @@ def test_hyperparameters_may_lead_to_the_trainer(tmp_path):
     lightning.Trainer(strategy=elastic_lightning.NAME, callbacks=held, **options).fit(module)
     saved = torch.load(tmp_path / "saved.ckpt", weights_only=False)
     assert [*map(type, saved["hyper_parameters"]["callbacks"])] == [*map(type, held)]
+
+
+def test_so_can_all_that_fabric_sets_up():
+    fabric = lightning.Fabric(accelerator="cpu", strategy=elastic_lightning.NAME)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    model, _, scheduler = fabric.setup(model, optimizer, scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 1))
+    held = fabric, model, scheduler, fabric.setup_dataloaders(torch.utils.data.DataLoader(torch.ones(4, 1), 2))
+    assert b"elaswave." not in pickle.dumps(held[1:])
+    for _, twin, _, loader in (pickle.loads(pickle.dumps(held)), copy.deepcopy(held)):
+        assert [twin(batch).tolist() for batch in loader] == [model(torch.ones(2, 1)).tolist()] * 2

@@ -1,15 +1,20 @@
 """A script holds the loaders of its framework, and finds its rank's gradients between the batches of a step."""
 
 import copy
+import os
+from datetime import timedelta
 from itertools import zip_longest
 
 import pytest
 import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from support.lazy import Lazy
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.errors import NotElastic
 from elaswave.job import loop_of
+from elaswave.launch.launch_settings import ELASTICITY_VARIABLE
 
 accelerate = Lazy("accelerate")
 elastic = Lazy("elaswave.integrations.accelerate")
@@ -29,9 +34,22 @@ class Numbers(IterableDataset):
 @pytest.fixture
 def accelerator(monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
-    made = elastic.Accelerator(cpu=True, gradient_accumulation_steps=2)
+    monkeypatch.setenv(ELASTICITY_VARIABLE, "")
+    patience = accelerate.InitProcessGroupKwargs(backend="gloo", timeout=timedelta(hours=3))
+    made = elastic.Accelerator(cpu=True, gradient_accumulation_steps=2, kwargs_handlers=[patience])
     yield made
     made.end_training()
+
+
+def test_the_group_keeps_torchs_contract_or_refuses(accelerator, tmp_path):
+    assert accelerator.job.member.config.elasticity.collective_timeout_s == 4 * 3600
+    for number, kind in ((40_000, torch.half), (2**24 + 1, torch.int64)):
+        dist.all_reduce(tensor := torch.tensor(number, dtype=kind), dist.ReduceOp.AVG)
+        assert tensor.item() == number
+    with pytest.raises(NotElastic, match="class"):
+        dist.all_gather_object([None, None], {"size": os.terminal_size((1, 2))})
+    with pytest.raises(NotElastic, match="no_dist"):
+        dcp.save({"own": tensor}, checkpoint_id=tmp_path)
 
 
 @pytest.mark.parametrize("is_seedable", [False, True])
@@ -46,6 +64,7 @@ def test_a_loader_is_accelerates_and_leaves_the_order_to_the_job(is_seedable, ac
     assert isinstance(loader, accelerate.data_loader.DataLoaderShard)
     rest = accelerate.skip_first_batches(accelerator.skip_first_batches(loader, 1), 2)
     assert (len(rest), len(rest.base_dataloader), rest.total_batch_size) == (1, 1, 4)
+    assert type(copy.deepcopy(loader)) is accelerate.data_loader.DataLoaderShard
     loader.base_dataloader.collate_fn = list
     with pytest.raises(NotElastic, match="collate_fn"):
         iter(loader)

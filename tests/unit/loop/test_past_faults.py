@@ -8,6 +8,9 @@ from elaswave.script.legacy.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "gathers objects": "gathered objects",
+    "`ReduceOp.AVG`": "ReduceOp.AVG",
+    "`dcp.save`": "dcp.save",
     "different initial weights": "initial weights",
     "divides its data by rank": "divides by rank",
     "its own `get_batch_samples`": "own get_batch_samples",

@@ -12,9 +12,10 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from elaswave.errors import NotElastic, PeerLost
+from elaswave.errors import PeerLost
 from elaswave.integrations.interface import model_parallel
 from elaswave.integrations.interface.evaluation.rounds_outside import OutsideRanks
+from elaswave.integrations.interface.exchange import check_storable
 from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.places import ImitatedRank
 from elaswave.job import Job, loop_of
@@ -25,12 +26,7 @@ from elaswave.script.data.seeds import DATA, EVALUATION, seed_all
 from elaswave.script.loop.evaluation import share_list
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.passes import Attempt, Call, Knowledge, Report, after_pass
-from elaswave.state import rng, states
-
-UNSENDABLE = (
-    "can't send its value in an evaluation",
-    "use tensors, arrays, numbers, strings, and lists and dicts of them",
-)
+from elaswave.state import rng
 
 BeforeWork = Callable[[], AbstractContextManager[None]]
 """A function that returns the context for collectives that precede a batch's work, whose results aren't guessed."""
@@ -278,8 +274,7 @@ def _exchange(loop: Loop, rank: int, name: str, value: Any) -> list[Any] | None:
 
     The job notices that failure after the batch.
     """
-    if not states.is_storable(value):
-        raise NotElastic("a collective", name, *UNSENDABLE)
+    check_storable(name, value)
     if not loop.status.step_is_abandoned:
         with suppress(PeerLost):
             return [part for _, part in loop.ranks.gather_by_rank(f"calls {name} in an evaluation", rank, value)]

@@ -93,7 +93,7 @@ class Loader:
         evaluates = self._evaluates or (not torch.is_grad_enabled() and not self._has_trained)
         if self._is_asked_for_later_share:
             self._has_told_share = True
-            return max(0, len(self._share_of(world.rank)) - self._skipped)
+            return max(0, len(self.share_of(world.rank)) - self._skipped)
         length = self._length(evaluates=evaluates)
         is_of_share = evaluates and self._stage is not None
         if self in self._training.unused_loaders and not is_of_share and (place := _place_that_uses_length()):
@@ -109,9 +109,9 @@ class Loader:
     def _length(self, *, evaluates: bool) -> int:
         """Return how many batches a loop gets: a rank's part, or all in an evaluation that the ranks don't divide."""
         if evaluates and (stage := self._stage) is not None:
-            return max(0, len(self._share_of(shares.rank_in(stage, self._training))) - self._skipped)
+            return max(0, len(self.share_of(shares.rank_in(stage, self._training))) - self._skipped)
         if evaluates and self._replays_share:
-            return max(0, len(self._share_of(0)) - self._skipped)
+            return max(0, len(self.share_of(0)) - self._skipped)
         return self._imitated_length if evaluates else max(0, self._training.rounds_of(self.loader) - self._skipped)
 
     @property
@@ -142,7 +142,7 @@ class Loader:
     def _stage(self) -> Stage | None:
         return shares.stage_of(self._training, is_stream=self.is_stream)
 
-    def _share_of(self, rank: int) -> Share:
+    def share_of(self, rank: int) -> Share:
         """Return the part of this loader's batches that the framework gives to a rank; the last result is cached."""
         if self._share is None or self._share[0] != rank:
             share = self._make_share(self.loader, rank // self._training.group_size, self._training.data_ranks)
@@ -153,6 +153,14 @@ class Loader:
     def data_rank(self) -> int:
         """The data-parallel rank that this worker acts as at present."""
         return world.rank // self._training.group_size % self._training.data_ranks
+
+    def wait_for_data_rank(self) -> int:
+        """Return the `data_rank`, also before the training, where a standby waits until it has one."""
+        job = self._training.job
+        if not job._has_begun and arrival.is_spare():
+            exchange.wait_for_rank(job)
+        rank = world.rank if job._has_begun else exchange.launched_rank()
+        return rank % launched.initial_workers() // self._training.group_size
 
     @property
     def samples_in_filled_round(self) -> int:
@@ -197,7 +205,7 @@ class Loader:
         if is_imitated_now or (self.is_stream and not launched.unedited_script):
             return False
         rank = loop.ranks.own if self._has_real_ranks else 0
-        return shares.will_have_real_ranks(self._training) and len(self._share_of(rank)) == length
+        return shares.will_have_real_ranks(self._training) and len(self.share_of(rank)) == length
 
     def _begin_first_loop(self) -> None:
         """Check the lengths that the script has got early, and give a training loader the run's batch size.
@@ -282,14 +290,10 @@ class Loader:
         No step begins, so the script can't train with that batch.
         """
         training = self._training
-        has_begun = training.job._has_begun
-        if not has_begun and arrival.is_spare():
-            exchange.wait_for_rank(training.job)
-        rank = (world.rank if has_begun else exchange.launched_rank()) % launched.initial_workers()
+        rank = self.wait_for_data_rank()
         if self.is_stream:  # the ranks take turns
-            turn = rank // training.group_size
-            return islice(training.reading.for_one_worker(self.loader), turn, turn + 1)
-        batches = self._share_of(rank).batches(self.epoch)
+            return islice(training.reading.for_one_worker(self.loader), rank, rank + 1)
+        batches = self.share_of(rank * training.group_size).batches(self.epoch)
         return islice(batches, self._skipped, self._skipped + 1)
 
     def _batches_of_rank(self, stage: Stage) -> Iterator[Any]:
@@ -300,7 +304,7 @@ class Loader:
         training = self._training
         loop = loop_of(training.job)
         shares.begin(stage, training)
-        share = self.share = self._share_of(shares.rank_in(stage, training))
+        share = self.share = self.share_of(shares.rank_in(stage, training))
         batches = share.batches(self.epoch)
         with loop.engine.needing_ranks(launched.initial_workers()), world.in_share():
             for batch in islice(batches, self._skipped, None):
@@ -333,6 +337,6 @@ class Loader:
                 batch = self._to_device(host_batch)
                 with outputs.for_batch(batch):
                     yield batch
-                outputs.all_take_part |= world.has_gathered
+                outputs.all_take_part |= world.collectives.has_gathered  # which every worker must have done
                 if loop.replay.has_replayed and not loop.replay.is_following:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
