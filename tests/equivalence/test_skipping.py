@@ -225,7 +225,10 @@ def test_a_replay_that_advances_outlasts_all_timeouts(new_job, tmp_path: Path):
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("front_end", ["sharded", "lightning", "trainer"])
 def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, tmp_path: Path):
-    """With default bars, loggers and evaluations. A resumed run replaces two workers, and is resumed again."""
+    """With default bars, loggers and evaluations. A resumed run replaces two workers, and is resumed again.
+
+    The workers fail at a step's end: survivors that wait within a step can't inspect, and the clock decides the replay.
+    """
     base = {"ELASWAVE_WORKERS": "2", "ELASWAVE_SPARES": "1"}
 
     def run(name, **variables):
@@ -243,7 +246,7 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
 
     expected, replayed = run("healthy")
     assert (len(expected), len(set(expected)), replayed) == (2, 1, [])
-    (tmp_path / "faults.toml").write_text(fault([1], "forward", 100) + fault([1], "forward", 170))
+    (tmp_path / "faults.toml").write_text(fault([1], "commit", 99) + fault([1], "commit", 169))
     faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "101 171"}
     results, (early, _, early_worker, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)
     assert results == expected

@@ -28,9 +28,9 @@ STEPS = 4  # of an epoch
 EPOCHS = 3
 
 
-def die_once(step, place):
+def die_once(step, place, rank=lambda: dist.get_rank()):
     marker = Path(f"died in step {step} {place}")
-    calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, dist.get_rank()]), None)
+    calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, rank()]), None)
     if calls is not None and not marker.exists():
         marker.touch()
         if CASE.notice:
@@ -181,6 +181,25 @@ def with_accelerate():
     history.write()
 
 
+def with_own_loop():
+    net = Net()
+    optimizer = torch.optim.AdamW(net.parameters())
+    history = []
+    with import_module("elaswave").join() as job:
+        job.keep(net, optimizer)
+        for step in job.steps(DataLoader(samples(STEPS), ROWS), batches_per_step=CASE.workers, epochs=EPOCHS):
+            die_once(step.number, "batch", lambda: job.member.rank)
+            for batch in step:
+                net(batch["x"]).backward()
+            optimizer.step()
+            if step.ends_epoch:
+                for batch in (evaluation := job.share(DataLoader(samples(3), ROWS))):
+                    die_once(step.number, "evaluation", lambda: job.member.rank)
+                    evaluation.log(loss=net(batch["x"]).detach())
+                history.append([evaluation["loss"], torch.rand(()).item()])
+                job.save(f"out/step {step.number}.pt", {"model": net.state_dict(), "history": history})
+
+
 def with_lightning():
     """No variable leads to the module."""
     import lightning
@@ -274,4 +293,5 @@ def with_lightning():
 
 
 if __name__ == "__main__":
+    die_once(0, "standby", lambda: os.environ.get("ELASWAVE_SPARE"))
     globals()[f"with_{CASE.framework}"]()

@@ -33,7 +33,7 @@ STAND_INS = 11  # the one in which a job ends rather than train by a collective 
 PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and a batch is loaded as its rank
 OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
 BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
-GROUP_CONTRACT = 15  # the one in which gathered objects are copies, and `ReduceOp.AVG` is exact
+GROUP_CONTRACT = 15  # the one in which survivors wait for a failed rank, and gathered objects are copies
 NEWEST = GROUP_CONTRACT
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "

@@ -37,6 +37,8 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("a rank's metrics, compiled code and random numbers after a failure", GROUP_CONTRACT, Trait.FRAMEWORK),
+    Fault("TRL's distillation with on_substep_end", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("gathered objects, ReduceOp.AVG, and dcp.save of an unsharded model", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("initial weights that differed between the ranks", BATCH_HOOKS, Trait.SHARDED),
     Fault("a rank that the model has stored, in batches of a missing rank", BATCH_HOOKS, Trait.FRAMEWORK),

@@ -8,6 +8,10 @@ from elaswave.script.legacy.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "metrics of each rank": "a rank's metrics",
+    "compiles code": "compiled code",
+    "draws random numbers": "random numbers",
+    "distills": "distillation",
     "gathers objects": "gathered objects",
     "`ReduceOp.AVG`": "ReduceOp.AVG",
     "`dcp.save`": "dcp.save",
