@@ -47,7 +47,7 @@ TORCH_INTERNALS = Patch(
         "torch.optim:Optimizer.{_optimizer_step_pre_hooks, _optimizer_step_post_hooks}",
         "torch.optim.lr_scheduler:LRScheduler.{_step_count, _opt_called, _wrapped_by_lr_sched}",
         "torch.utils._pytree:{TreeSpec, keystr, tree_flatten, tree_flatten_with_path, tree_leaves, tree_map, "
-        "tree_map_only, tree_unflatten}",
+        "tree_map_only, tree_structure, tree_unflatten}",
         "torch.utils._python_dispatch:TorchDispatchMode",
         "torch.utils.data._utils.fetch:_MapDatasetFetcher",
         "torch.utils.data._utils.worker:_worker_info",

@@ -62,6 +62,7 @@ NOT_RELIED_ON = {
     "engines/sharded/served_check.py": "_count_of",
     "integrations/accelerate/loaders.py": "_settings",
     "integrations/lightning/package.py": "_update_fabric_loader",
+    "integrations/interface/runtime.py": "_any_loaded",
     "integrations/interface/loops/script_loop.py": "_next_number _last_counts",
     "integrations/sharding/zero_engine.py": "_zero3_consolidated_16bit_state_dict",
     "integrations/sharding/zero_parameters.py": "_z3_optimizer _hp_mapping _hp_grad",
@@ -71,7 +72,7 @@ NOT_RELIED_ON = {
     "launch/write_sandbox/folder.py": "_list_writable",
     "script/data/streams.py": "_iterator",
     # keys, and parts of names
-    "integrations/interface/process_group.py": "_functional_collectives",
+    "integrations/interface/process_group.py": "_functional_collectives _compile",
     "launch/unedited/frameworks.py": "_tensor",
     "engines/sharded/quantized_optimizers.py": "_codes _scales",
     "integrations/automodel/settings.py": "_target_",

@@ -44,6 +44,7 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric:Fabric.rank_zero_first",
         "lightning.fabric:Fabric._validate_launched",
     ),
+    reads=("lightning.fabric.strategies:DDPStrategy._timeout", "lightning.pytorch.strategies:DDPStrategy._timeout"),
     reason=(
         "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. An elastic Fabric "
         "needs no `launch`."

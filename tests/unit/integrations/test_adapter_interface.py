@@ -14,7 +14,7 @@ OF_ENGINES += ("trainer/sharded_", "trainer/request.py", "trainer/generation.py"
 """These translate options, models and files of sharding for an engine, so they know that engine."""
 MAY_IMPORT = (
     "integrations job.Job script.loop.step.Step script.loop.kind script.legacy launch.worker.arrival",
-    "base config errors run state",  # utilities, which know no job
+    "base config errors run state launch.launch_settings.adopt_timeout",  # utilities, which know no job
     # these install classes
     "launch.worker.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.trackers",

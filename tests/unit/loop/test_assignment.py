@@ -11,13 +11,13 @@ from elaswave.errors import CorruptState
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.shared_batches import add_up
 
-NO_RANKS: Any = SimpleNamespace(size=0, are_real=False, turn_after_main=0)
+NO_RANKS: Any = SimpleNamespace(whole=0, are_real=False, turn_after_main=0)
 
 
 def assignments(ids: str, num_batches: int, num_ranks: int = 0) -> dict[str, BatchAssignment]:
     by_worker = {}
     for turn, worker_id in enumerate(ids):
-        ranks: Any = SimpleNamespace(size=num_ranks, are_real=False, turn_after_main=turn)
+        ranks: Any = SimpleNamespace(whole=num_ranks, are_real=False, turn_after_main=turn)
         workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, agreements=0)
         by_worker[worker_id] = BatchAssignment(workers, ranks)
         assert by_worker[worker_id].missing() == [], "no pass has begun"

@@ -578,6 +578,7 @@ def cost_of_steps(rank, train):
         lines += 1
         return count
 
+    gc.collect()  # or the finalizers of other tests' objects would count
     before = sys.gettrace()
     sys.settrace(count)
     try:
@@ -660,9 +661,9 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
             rank.script.losses.clear()
             rank.script.losses[step] = torch.tensor(float(number))
         note = neighbour_notes.joined(b"", neighbour_notes.joined(b"", neighbour.send()))
-        snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
-        assert snapshots.commit_variables()
-    assert snapshots.differing == snapshots.differing_on_all == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
+        pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
+        snapshots._commit_variables(pending)
+    assert snapshots.differing == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
 
 
 def test_a_librarys_module_starts_over_as_a_whole_if_no_survivor_has_its_large_weights():
