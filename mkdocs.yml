@@ -58,7 +58,6 @@ nav:
       - unedited.md
       - fsdp.md
       - deepspeed.md
-      - trl.md
       - toolkits.md
       - torchtitan.md
       - loaders.md

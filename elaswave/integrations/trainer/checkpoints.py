@@ -1,4 +1,9 @@
-"""Saves a Trainer's checkpoints in a job: who writes what, who succeeds a failed writer, and what a stop saves."""
+"""Saves a Trainer's checkpoints in a job: who writes what, who succeeds a failed writer, and what a stop saves.
+
+Models in attributes of the Trainer are in a checkpoint if they change. With `enable_jit_checkpoint`, the job's stop
+saves in place of transformers' signal handler. A saved `tokenizer.json` lacks `truncation` and `padding` if its writer
+took the tokenized data from a cache.
+"""
 
 from collections.abc import Callable
 from contextlib import nullcontext

@@ -1,4 +1,8 @@
-"""What TRL's generating trainers log, combined over the batches of a step as TRL combines it over its processes."""
+"""What TRL's generating trainers log, combined over the batches of a step as TRL combines it over its processes.
+
+Minima, maxima and deviations are those of all completions of the step. `entropy` and `kl` are weighted by tokens, and
+other numbers are means over the batches.
+"""
 
 import math
 import re

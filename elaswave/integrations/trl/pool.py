@@ -2,6 +2,26 @@
 
 Each worker asks for its own batches. Between two optimizer steps all workers have the same weights, so any of them can
 bring a server up to date. Nobody is told that a server comes or goes: each worker finds that out.
+
+The servers are divided among the workers; if there are more servers than workers, several share a batch. The main
+worker sends the weights before a step or an evaluation generates, to one server after another. If a server restarts
+within a step, the worker that needs it sends them. After a failure:
+
+- If a server dies, refuses connections, or answers 408, 429 or 5xx, the next one answers at once. A server with a
+  failed rank of vLLM answers with an error, too. Any other status, as for too long a prompt, is the script's error, as
+  with TRL.
+- If its `/health` is silent, the next one answers after about 12 s, and later steps don't wait for it.
+- If it is healthy but doesn't answer, the next one answers after three quarters of `elasticity.collective_timeout_s`,
+  450 s by default. It is left out until it restarts. If no server is left, the step waits that long, and fails.
+- A server that comes back or starts late gets the weights before its first answer. So do all when a job resumes.
+- If a worker dies, another one generates for its batch, or reads its kept answers.
+- If a worker dies between two broadcasts of the weights, the next one sends all weights again. If it dies within a
+  broadcast, vLLM waits for ever. After 30 s that server is left out, until the user restarts it.
+- If a server dies while it gets weights, the sender continues with the next one. If the sender's GPU still waits after
+  10 s, the sender ends itself.
+
+The tests use a stand-in that speaks the HTTP protocol of `vllm serve`, with a socket in place of NCCL. It can't show
+how long sending the weights takes, or whether `finish_weight_update` ends a broken update in every release of vLLM.
 """
 
 import os

@@ -3,6 +3,16 @@
 Each worker generates and scores for its own batches. The result is kept with the step, so it is the same for whoever
 computes the batch again: after a loss, to compare gradients, or in a later step. A server would give other answers
 then, and most of a step's time goes into them.
+
+The results stay in the run folder while a step needs them, so a run is bitwise identical to one without failures that
+got the same answers. A checkpoint has the generations that later steps use, in `rollouts/`. Losses per token are means
+over all tokens of the step.
+
+A batch is computed as by a single process. With vLLM that also holds in an evaluation, so its batches must have whole
+groups of completions, too. A sharded model is gathered on each worker while it generates, scores or sends its weights.
+Online DPO keeps the gathered weights until its backward pass.
+
+A replay uses no server. In an evaluation before `train()`, a standby's reward functions get empty completions.
 """
 
 import copy
@@ -60,11 +70,11 @@ CORRECTION_NOTICE = (
 )
 ALONE_IN_BATCHES = (
     "{name} computes each batch as a single process, so that any worker can: its reward functions and its loss see a "
-    "world size of 1; see docs/trl.md"
+    "world size of 1; see docs/transformers.md#how-generation-works"
 )
 LATE_HOOKS = (
     "on_substep_end runs behind all batches of a step, as the data has no length, or the run has begun with several "
-    "substeps in a batch; see docs/trl.md"
+    "substeps in a batch; see docs/transformers.md#how-generation-works"
 )
 OTHER_SIZES_ADVICE = (
     "so prompts may be left out or come again; if the run began with N workers and generation_batch_size, start it "

@@ -3,6 +3,14 @@
 Each of TRL's processes generates for `steps_per_generation` micro-batches at once, and goes through these
 `num_iterations` times. Its optimizer steps after `gradient_accumulation_steps` micro-batches, wherever that is. A batch
 of the job is a run of micro-batches of one such process that lies within one step and one generation.
+
+If a run begins with an `on_substep_end` hook, each substep is a batch of its own, so that the hook runs between the
+substeps and sees all ranks. Its dropout therefore differs from that of a run without the hook, and a sharded model is
+gathered for each substep. In the hook, `.grad` is not yet divided by the accumulation. TRL's metrics and
+`num_input_tokens_seen` are complete only at the step's end.
+
+With iterable data, or in a resumed run that has begun without the hook, substeps that share a generation stay one
+batch. The hook then runs after all batches of a step, and a message says so.
 """
 
 import math
