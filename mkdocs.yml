@@ -57,9 +57,7 @@ nav:
       - differences.md
       - unedited.md
       - fsdp.md
-      - deepspeed.md
       - toolkits.md
-      - torchtitan.md
       - loaders.md
       - evaluation.md
       - parity.md

@@ -220,7 +220,7 @@ def theirs(warm: Starter, what: str, checkpoints: Path, output: Path, config: Pa
 
 
 def test_the_script_of_the_page_runs(warm: Starter, tmp_path: Path) -> None:
-    script = re.search(r"```python\n(# train.py\n.*?)```", (ROOT / "docs" / "deepspeed.md").read_text(), re.DOTALL)
+    script = re.search(r"```python\n(# train.py\n.*?)```", (ROOT / "docs" / "fsdp.md").read_text(), re.DOTALL)
     assert script is not None
     (tmp_path / "script.py").write_text(script.group(1))
     assert "step 20/" in complete(warm, tmp_path / "log", str(tmp_path / "script.py"))

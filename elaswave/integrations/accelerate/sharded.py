@@ -1,4 +1,10 @@
-"""What Accelerate's FSDP and DeepSpeed plugins ask for, done by the sharded engine."""
+"""What Accelerate's FSDP and DeepSpeed plugins ask for, done by the sharded engine.
+
+Gradients are clipped as DeepSpeed's config says. With ZeRO, all workers run the hooks of `save_state`. If only the main
+worker calls `save_model`, `get_state_dict` or `save_pretrained`, the others wait at `is_main_process`, and send their
+shards. The model's `state_dict()` returns shards, except with ZeRO-1 and 2. A failure before the first step restarts
+all workers.
+"""
 
 import math
 from collections.abc import Callable, Iterator, Sequence

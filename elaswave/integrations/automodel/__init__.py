@@ -1,1 +1,1 @@
-"""NeMo Automodel's recipe for language models, on the sharded engine; see docs/torchtitan.md."""
+"""NeMo Automodel's recipe for language models, on the sharded engine; see docs/fsdp.md#nemo-automodel."""

@@ -1,6 +1,15 @@
 """NeMo Automodel builds its model, data and optimizer as ever; the steps are those of a job.
 
 The recipe sees one data-parallel rank, whose batches the job shares out.
+
+Steps have the samples of plain Automodel, except that none is dropped to fit the number of ranks. Results differ by
+rounding and by random numbers, such as LoRA's first weights. The routers' biases are updated from the whole step, and
+their auxiliary loss counts alike in each batch. But a batch has consecutive samples here, while plain Automodel deals
+them out to its ranks in turn. So with a `local_batch_size` above 1, that loss balances the experts over other samples
+of the same step, and a message says so.
+
+Snapshots include frozen weights. A checkpoint that a failure interrupts is written again. A repeated step may be logged
+twice, and there is no progress bar.
 """
 
 import copy
@@ -353,7 +362,7 @@ def _new_recipe(kind: type, *arguments: Any, **options: Any) -> Any:
     config = next(iter((*arguments, *options.values())), None)
     refused = ", ".join(settings.refusals(config)) if kind is PlainRecipe else f"the recipe {kind.__name__}"
     if refused and starts_as_main():
-        log.warning(f"not elastic: {refused}; see docs/torchtitan.md#nemo-automodel")
+        log.warning(f"not elastic: {refused}; see docs/fsdp.md#nemo-automodel")
     return object.__new__(kind if refused else Recipe)
 
 

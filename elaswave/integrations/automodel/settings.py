@@ -1,4 +1,14 @@
-"""What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers."""
+"""What becomes of a config of NeMo Automodel: what is refused, and the device mesh for the present workers.
+
+Other releases, other recipes, and subclasses of the recipe, as for distillation, fall back to restarts. So do:
+
+- pipeline and context parallelism, Megatron FSDP, DDP, asynchronous tensor parallelism, and `ep_size` with `tp_size`;
+- `ep_size` with another dispatcher than `torch`, such as DeepEP, which is Automodel's default where it is installed; or
+  with a model that shards some weights by itself, as DeepSeek V4.1 does;
+- CUDA graphs, MagiAttention, and optimizers that are not of `torch.optim`;
+- models with random weights, iterable data, and Megatron's data sets;
+- the keys in `FEATURES`, and another `preemption_signal` than SIGTERM.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace

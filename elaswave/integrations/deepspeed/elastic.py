@@ -1,4 +1,9 @@
-"""A stock DeepSpeed engine that continues when workers fail: the same global batch, and no process restarted."""
+"""A stock DeepSpeed engine that continues when workers fail: the same global batch, and no process restarted.
+
+After a failure, the survivors rebuild the engine from in-memory snapshots, and repeat the step. They also repeat the
+previous step if its snapshot was incomplete. Workers may join and leave between steps. With checkpoints on, a stop
+writes one, too.
+"""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict

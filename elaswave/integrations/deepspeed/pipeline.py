@@ -1,6 +1,8 @@
 """Train the layers of a DeepSpeed `PipelineModule`, unchanged, with ElasWave's trainer.
 
 Parameters keep their DeepSpeed names, so each can load the other's checkpoints.
+
+DeepSpeed checks its config for every number of workers.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,6 +1,9 @@
 """The elastic strategies for a Trainer or Fabric that has asked for FSDP: their models train on the sharded engine.
 
 There a failure may undo a whole step, with its hooks, validation and checkpoint, and the job offers it again.
+
+Only the first workers run the sanity check, and no replacement. `trainer.save_checkpoint` within a validation's batches
+or epoch hooks writes after them.
 """
 
 import copy

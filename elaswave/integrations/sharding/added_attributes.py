@@ -6,7 +6,7 @@ from typing import Any, NoReturn
 
 from elaswave.errors import NotElastic
 
-NOT_OFFERED = ("needs DeepSpeed's own engine", "see docs/deepspeed.md for what works, or set ELASWAVE_OWN_PROCESSES=1")
+NOT_OFFERED = ("needs DeepSpeed's own engine", "see docs/fsdp.md for what works, or set ELASWAVE_OWN_PROCESSES=1")
 
 
 @dataclass(frozen=True, eq=False)

@@ -1,4 +1,7 @@
-"""`save_pretrained` and `merge_and_unload` of a sharded model, which scripts call as if it were whole."""
+"""`save_pretrained` and `merge_and_unload` of a sharded model, which scripts call as if it were whole.
+
+The last bit of the weights from `merge_and_unload` may depend on the number of workers.
+"""
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack

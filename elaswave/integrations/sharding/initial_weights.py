@@ -1,6 +1,10 @@
 """Starts a sharded model from rank 0's weights, where its framework would broadcast them.
 
 A script may seed each rank differently, or load its weights only on rank 0.
+
+Each worker reads its whole model once to compare it, and the tensors that differ go through a file that stays in the
+run folder. On several nodes, or after the job's first step, each worker keeps its shard of its own model, as with plain
+FSDP2, and a message says so.
 """
 
 import itertools

@@ -1,4 +1,8 @@
-"""The `optimizer` and `scheduler` sections of a DeepSpeed config, as objects of torch. DeepSpeed isn't imported."""
+"""The `optimizer` and `scheduler` sections of a DeepSpeed config, as objects of torch. DeepSpeed isn't imported.
+
+Adam and AdamW are fused on GPUs. Schedulers give DeepSpeed's rates, but the Trainer logs the rate that a step has used;
+with DeepSpeed it logs that of the next step.
+"""
 
 import dataclasses
 import inspect

@@ -1,4 +1,7 @@
-"""ZeRO-1 and 2 skip a step whose gradients aren't finite."""
+"""ZeRO-1 and 2 skip a step whose gradients aren't finite.
+
+That skips optimizer and scheduler. In bf16, `bf16.check_grad_overflow: false` turns it off.
+"""
 
 from functools import wraps
 from typing import Any

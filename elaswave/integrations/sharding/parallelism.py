@@ -1,4 +1,11 @@
-"""Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both."""
+"""Accelerate's `ParallelismConfig` with tensor or context parallelism: its mesh, and what scripts see of both.
+
+The ranks of a group get the same batches. Losses, counts of tokens, collectives and evaluations are those of torchrun,
+so `compute_metrics` gets each row once from every rank of a group. The mesh always has the dimension `dp_shard`. Where
+a worker gets all batches of an evaluation, `maybe_context_parallel` leaves their sequences whole.
+
+Context parallelism was tested on CPUs only, with torch's ring around the CPU's kernel of attention.
+"""
 
 from typing import Any
 

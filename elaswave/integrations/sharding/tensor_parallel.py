@@ -1,4 +1,9 @@
-"""Models that `from_pretrained` divides by their `tp_plan`. transformers' own code does that, on a mesh of the job."""
+"""Models that `from_pretrained` divides by their `tp_plan`. transformers' own code does that, on a mesh of the job.
+
+One result differs from torchrun's. With accumulation, transformers adds the earlier gradients of norms within the
+attention, as Qwen3 has them, once more for every tensor-parallel rank. Here each counts once. Tied weights are saved
+once, where transformers saves them twice.
+"""
 
 import sys
 from collections.abc import Callable

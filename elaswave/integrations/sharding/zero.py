@@ -1,4 +1,17 @@
-"""The sharding that a DeepSpeed config asks for (pure)."""
+"""The sharding that a DeepSpeed config asks for (pure).
+
+Stage 0 replicates everything. Stages 1 and 2 shard master weights, gradients and optimizer state, and keep the whole
+weights in a plain module, whose forward pass needs no other worker. Stage 3 also shards the weights, by FSDP2. Batch
+sizes, clipping, and the `params` of optimizer and scheduler must agree with a Trainer's arguments, as transformers
+demands. With stages 1 and 2:
+
+- Gradients are reduced in buckets during the backward pass. Weights are gathered after the optimizer's step.
+- What all workers change in the weights between batches is kept. DeepSpeed overwrites that in its next step.
+- With bf16 and AdamW, each device holds 2 bytes per parameter, and one bucket. Another 20 bytes per parameter are
+  divided among the devices, where DeepSpeed divides 16.
+- Frozen weights take only the 2 bytes if they are loaded in bfloat16. In float32, another 4 bytes are divided.
+- The Trainer frees master weights and optimizer state when `train()` returns.
+"""
 
 from collections.abc import Mapping
 from typing import Any

@@ -1,4 +1,8 @@
-"""What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none."""
+"""What scripts ask of DeepSpeed's engine, and of their framework about it. The frameworks themselves see none.
+
+`distributed_type`, `state.deepspeed_plugin`, `is_deepspeed_enabled` and `is_deepspeed_zero3_enabled()` answer the
+script's own code as with DeepSpeed. The last two do so from `train()` on, and with a Trainer all four do.
+"""
 
 import weakref
 from collections.abc import Callable

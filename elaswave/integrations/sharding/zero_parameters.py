@@ -2,6 +2,9 @@
 
 DeepSpeed's own functions run; they find here the attributes that its engine would have set. These belong to the classes
 of parameters, so copies and pickles don't get them.
+
+Until `train()` or `prepare`, the model is whole. `torch.save` of a partitioned weight writes an empty tensor, as with
+DeepSpeed, and warns.
 """
 
 import weakref

@@ -1,4 +1,7 @@
-"""torchtitan's own checkpoints, with the position of the job in them. torchtitan without ElasWave loads them, too."""
+"""torchtitan's own checkpoints, with the position of the job in them. torchtitan without ElasWave loads them, too.
+
+For that, it needs as many data-parallel ranks as the run has loaders.
+"""
 
 import json
 from collections.abc import Callable

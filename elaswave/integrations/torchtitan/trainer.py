@@ -1,4 +1,9 @@
-"""torchtitan builds its model, optimizers and the rest as ever; the steps are those of a job."""
+"""torchtitan builds its model, optimizers and the rest as ever; the steps are those of a job.
+
+torch has no backward pass for flex attention on a CPU. So the tests put plain attention in its place, under context
+parallelism within a subclass of torchtitan's `FlexAttention`. With `--compile.enable`, a tiny Llama has survived a kill
+with the bits of a healthy run.
+"""
 
 import logging
 import math
@@ -82,7 +87,7 @@ class Trainer(PlainTrainer):
         """Join the job, and let torchtitan build its parts from a config that is adapted to the present workers."""
         if refused := ", ".join(recipe.refusals(config, type(self), Trainer)):
             if starts_as_main():
-                log.warning(f"not elastic: {refused}; see docs/torchtitan.md")
+                log.warning(f"not elastic: {refused}; see docs/fsdp.md#torchtitan")
             super().__init__(config)
             return
         self._runtime = ShardedRuntime.join("torchtitan")

@@ -1,4 +1,12 @@
-"""Lets a Trainer say that FSDP is on, except to the code whose work the sharded engine has taken over."""
+"""Lets a Trainer say that FSDP is on, except to the code whose work the sharded engine has taken over.
+
+All flags but `args.fsdp` say that FSDP is off in these cases, and a message says so in the first three:
+
+- with FSDP1, whose functions don't apply to the model;
+- until `train()` in a subclass with its own constructor, which might shard models itself, as TRL's do with a reference;
+- in TRL's trainers that generate, which have the full weights while they generate and send them;
+- in the private methods that save or load, such as `_save`, where the main worker has the full weights.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

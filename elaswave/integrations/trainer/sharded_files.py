@@ -3,6 +3,13 @@
 A checkpoint has the Trainer's own files, but in place of `optimizer.pt` a folder to which each worker writes its shard
 of the model and the optimizer. Unsharded weights are gathered one at a time, and wait in temporary files for
 `save_pretrained`.
+
+Shards are written in the background, unless a callback uses the checkpoint at once. If a worker fails meanwhile, the
+next step is saved instead, without a call of `on_save`. Until then, a resume takes the previous checkpoint, and warns.
+The folder leaves out frozen weights, so a resume with other frozen weights raises an error.
+
+`save_model` sends each shard to the main worker, which collects one tensor at a time in `TMPDIR`. For ZeRO with bf16 it
+writes bfloat16.
 """
 
 import json
