@@ -3,6 +3,11 @@
 A step has `gradient_accumulation_steps` batches of the loader for each worker that the job starts with, whichever
 workers compute them later. `backward` finds out whether the step is complete; only then do optimizers and schedulers
 step. With a plugin for FSDP or DeepSpeed, `prepare` shards the models: see `sharded`.
+
+Within `accumulate`, each loss is divided by the accumulation. Between two batches of a step, `.grad` has the rank's own
+sum, and what the script does to it counts, as under torchrun. With a sharded model it is None. After a `load_state`
+behind a loop, the job goes on counting its steps. If the script assigns another `state_dict` to its unsharded model, as
+those with LoRA do to keep their files small, new workers still get all weights.
 """
 
 import copy

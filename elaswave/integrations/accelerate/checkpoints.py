@@ -1,4 +1,9 @@
-"""The folders that `save_state` writes. A killed writer leaves no partial checkpoint, and has deleted none."""
+"""The folders that `save_state` writes. A killed writer leaves no partial checkpoint, and has deleted none.
+
+Save hooks run on every rank that calls `save_state`, and get a temporary folder. With an unsharded model each rank has
+its own, and the main process doesn't wait for the others, as a script may save there alone. So their files may arrive
+after the rest, and a rank without a worker writes none.
+"""
 
 import json
 import re

@@ -1,4 +1,10 @@
-"""The loaders that `prepare` returns: what Accelerate makes for the script's rank, with the job's iteration."""
+"""The loaders that `prepare` returns: what Accelerate makes for the script's rank, with the job's iteration.
+
+Such a loader has Accelerate's class, and attributes such as `batch_sampler` and `total_batch_size`.
+Its iteration loads from the loader that the script has given to `prepare`. `skip_first_batches` works as a method and
+as a function. `next(iter(loader))` gives this rank's first batch, and begins no step; a standby waits there for its
+rank.
+"""
 
 import copy
 from collections.abc import Callable, Iterator

@@ -1,4 +1,7 @@
-"""Accelerate's `split_batches`: a loader whose batches are the ranks' parts of the script's batches, in turn."""
+"""Accelerate's `split_batches`: a loader whose batches are the ranks' parts of the script's batches, in turn.
+
+A scheduler steps once for each update.
+"""
 
 import copy
 import math

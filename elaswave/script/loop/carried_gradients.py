@@ -3,6 +3,8 @@
 Each round of its batches is then a step of the job, and what it leaves in `.grad` is part of the state. It finds these
 gradients there whenever its own code runs, so it may zero them at any place. Only while a step's batches are computed
 and reduced are they *hidden*.
+
+After every batch, `.grad` has the mean over all ranks. ElasWave's checkpoints have it.
 """
 
 from collections.abc import Iterator, Mapping
