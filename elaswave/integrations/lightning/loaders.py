@@ -1,4 +1,8 @@
-"""The training loader of each rank of Lightning's Trainer, and the loader that the job reads in their place."""
+"""The training loader of each rank of Lightning's Trainer, and the loader that the job reads in their place.
+
+With `reload_dataloaders_every_n_epochs`, a new worker calls `train_dataloader` for every past epoch, before it has the
+trained weights. If its last loader then has other data than the others', the job goes on without it.
+"""
 
 from contextlib import suppress
 from functools import partial

@@ -1,4 +1,8 @@
-"""Lightning's logs: `self.log` covers all batches of a step, and loggers go on when the main worker changes."""
+"""Lightning's logs: `self.log` covers all batches of a step, and loggers go on when the main worker changes.
+
+Every row is written at once, also one that a callback gives to a logger itself. The rows of a validation are written
+when it has ended. After a failure, the next main worker logs what may be missing.
+"""
 
 import csv
 import inspect

@@ -3,6 +3,9 @@
 What a module collects in its batches belongs to its rank. So a rank's whole validation is its batch in one of `Rounds`,
 from the hooks at its epoch's start to those at the end; survivors run it for the missing ranks. The hooks around that
 save and stop, so they run once, and get the values of rank 0.
+
+That holds for the sanity check, for `validate` and `test` before and after `fit`, and with FSDP. All run under
+`torch.no_grad()`, as with gloo.
 """
 
 from collections.abc import Iterator, Mapping

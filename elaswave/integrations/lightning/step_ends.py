@@ -1,6 +1,9 @@
 """Keeps what needs a whole step from happening between two accumulated batches of Lightning's Trainer.
 
 There the workers have no common state to validate or save.
+
+A stop, a save of `ModelCheckpoint` and a validation wait for the step's end. The script's own `trainer.save_checkpoint`
+writes at once; with FSDP it writes when the step's batches are computed, and a message says so.
 """
 
 import math

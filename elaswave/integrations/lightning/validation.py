@@ -1,4 +1,8 @@
-"""The loaders of Lightning's validation and test, one for each rank, as DDP makes them."""
+"""The loaders of Lightning's validation and test, one for each rank, as DDP makes them.
+
+A loader with the script's own `DistributedSampler` is used as it was made, also in a replacement. Its class need not
+accept a sampler.
+"""
 
 from typing import Any
 
