@@ -1,4 +1,14 @@
-"""Lets a job go on without something that it has failed to inspect, encode or report, and names that once."""
+"""Lets a job go on without something that it has failed to inspect, encode or report, and names that once.
+
+What follows depends on the work that has failed, also in scripts that import ElasWave:
+
+- Inspecting the script's variables between steps: new workers replay those steps, and don't skip them.
+- Encoding an entry of a Trainer's log that is no data, such as a figure: new workers get None. Arrays and tensors
+  arrive.
+- Recording a step's events: the job goes on without them.
+- Storing the script's variables in a checkpoint: it is written without them, and the resumed run says so again.
+- Capturing a rank's variables, or admitting a worker: the worker fails. If that ends the job, the job saves.
+"""
 
 import traceback
 from collections.abc import Iterator

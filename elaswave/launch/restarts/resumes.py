@@ -2,6 +2,12 @@
 
 A checkpoint is known by a fingerprint of the weights at the time of its save, so its format and place don't matter.
 The weights with which a restarted script takes its first step tell which one it has loaded.
+
+- With the weights of a checkpoint, or an optimizer that has counted steps, it has resumed.
+- With its initial weights, it starts over if there is no checkpoint, and is stopped if there is one.
+- With other weights and a new optimizer, it is stopped if it has saved the optimizer's state. So is a script that saves
+  its optimizer and loads only its weights, if rank 0's shard changes with `WORLD_SIZE`.
+- With anything else, such as unseeded weights in a script that saves no optimizer, it continues with a warning.
 """
 
 import shlex

@@ -2,6 +2,14 @@
 
 The content is written in a hidden folder beside the file, and renamed. Where the file's inode must stay, as for hard
 links, the complete new file holds the name while its content is copied into that inode.
+
+- A regular file keeps its mode, owner and extended attributes. One that replaces another is flushed to the disk first.
+- A symbolic link stays, and its target is replaced.
+- One of several hard links, or a file that this process has open, keeps its inode. If the process is killed during that
+  copy, its agent completes it.
+- A pipe, a device, or a file in a folder that can't be written is written in place.
+- At a mount point, or on a file system that can't rename, the complete file is copied over the old one. A kill can cut
+  that copy.
 """
 
 import contextlib

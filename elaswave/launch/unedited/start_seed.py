@@ -5,6 +5,9 @@ their training data then differ do the workers start again, with the seed of the
 processes of the run begin with that seed, and its checkpoints name it.
 
 Importing this module must not import torch.
+
+The workers start again only once, and a message says so. The seed is for `random`, `numpy.random` and torch's generator
+of the CPU, and every job draws a new one. A run that resumes a checkpoint starts again with the seed that it names.
 """
 
 import json

@@ -2,6 +2,9 @@
 
 Such a script knows nothing of ElasWave, so its handler can't have dealt with the cause. Each refusal is noted where it
 is raised. When the script ends, the traceback tells whether the script has caught it, or ElasWave itself.
+
+If the script ends without a further step, the refusal counts as uncaught, whatever status the script chooses. If it
+trains on, or its job has already finished, a warning at its end names the refusal.
 """
 
 import atexit

@@ -2,6 +2,16 @@
 
 The state is also saved if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone
 may be refused or fail, at any line. So the workers don't communicate here: a file in the run folder tells the others.
+
+A worker with an error waits up to 2 s to hear whether the job ends, and the others wait for it. If the main worker
+fails behind a training loop, it saves in any case. What is saved depends on the job:
+
+- Unsharded: the state as the script has left it. The step counts if the optimizer has stepped, so a scheduler or a
+  counter may be one step off, and a message says so. If that checkpoint fails, `weights.pt` is saved in the run folder.
+- Sharded: within a step, the last snapshot. After an error, that needs all workers.
+- After a training with ZeRO-1 or 2, and with `job.keep(..., copies=)`, the optimizer's state is out of reach: only
+  `weights.pt`.
+- If the script has dropped the objects of its training, or its model is still sharded after `with ew.join()`: nothing.
 """
 
 import sys

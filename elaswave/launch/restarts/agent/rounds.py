@@ -7,6 +7,11 @@ A round is one start of all processes. Every node announces its state to all oth
 3. The round begins when all nodes are ready for the same one, and have seen the same nodes.
 
 Processes that miss another one fail, too. So the cause is chosen only then, from the losses of all nodes.
+
+Every node names the process that ended first. An old process that handles SIGTERM gets 30 s. A round needs more than
+half of the nodes, or exactly half with a shared folder of runs, so only one side of a partition writes. The nodes agree
+on ranks only when these are needed. So if the script's own file doesn't call `init_process_group`, the lines before
+that call run once more at the start.
 """
 
 import hashlib

@@ -3,6 +3,9 @@
 This decides only where `resumes` can't name the checkpoint that was loaded, as in a script without an optimizer of
 torch. A snapshot is a file that one round writes and the next one reads. After an error, a worker notes a digest of
 each such file, and its agent compares them with those of the round before.
+
+Otherwise, progress means that the script has resumed from a later step than at its previous start. Files are seen only
+if Python opens them, as `torch.load` does, and not in object stores.
 """
 
 import contextlib

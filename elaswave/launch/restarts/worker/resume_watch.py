@@ -2,6 +2,14 @@
 
 A save begins with `optimizer.state_dict()`, or with a `torch.save` of the weights. It has ended when one file has both
 the weights and the optimizer's state, or when the next step is taken.
+
+The fingerprint is a digest of about 64 values of each parameter. Not seen are saves of other ranks alone, and weights
+that are saved without the optimizer and as copies, or with safetensors. A `state_dict()` that stays in memory, or an
+asynchronous save that never ended, counts as a checkpoint.
+
+Some scripts warm their kernels with real steps before they load. So the stop comes after at most 32 steps, but before
+the step of the first save, and before rank 0 calls `torch.save`. A file that rank 0 has replaced with `torch.save`
+before its first step is restored. All processes are killed, so that no signal handler or `finally` saves.
 """
 
 import atexit

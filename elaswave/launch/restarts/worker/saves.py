@@ -1,4 +1,8 @@
-"""`torch.save` in a script that keeps its processes: it leaves no cut file, and the agent and the watch know of it."""
+"""`torch.save` in a script that keeps its processes: it leaves no cut file, and the agent and the watch know of it.
+
+When another rank fails, a process that is inside `torch.save` gets up to 30 s to finish. That also helps a file that
+the script has opened itself, which is written in place. A warning names the file whose save was interrupted.
+"""
 
 import contextlib
 import errno

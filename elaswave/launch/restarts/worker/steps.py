@@ -2,6 +2,9 @@
 
 A script may call several optimizers in a step, one within another, or one for each part of its parameters, as DeepSpeed
 does. So one call is followed: the first that ends. It is known by its optimizer and its first parameter.
+
+The count begins at 0, or at the optimizer's own count if the script has loaded one. Warm-up steps count only at the
+first start.
 """
 
 import os
