@@ -71,7 +71,6 @@ nav:
       - guarantees.md
       - new_workers.md
       - shrinking.md
-      - wrong_results.md
       - benchmarks.md
   - Reference:
       - api.md

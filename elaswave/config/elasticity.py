@@ -112,9 +112,10 @@ class Elasticity(Section):
     differences. `off` neither replays nor compares. `explicit` also [never inspects the script](patches.md#one-switch).
     """
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
-    """Share of batches that a second worker recomputes, to detect [silent data corruption](wrong_results.md). Unless
-    you set it, it applies only on CPUs, with several workers and exact numerics, and not to a framework's unedited
-    script that has a worker for each rank. There and on GPUs, at most a new worker's first step is checked."""
+    """Share of batches that a second worker recomputes, to detect [silent data
+    corruption](guarantees.md#silent-data-corruption). Unless you set it, it applies only on CPUs, with several
+    workers and exact numerics, and not to a framework's unedited script that has a worker for each rank. There and
+    on GPUs, at most a new worker's first step is checked."""
     bind: str = "127.0.0.1"
     """Address on which this node listens. Unless you set it, a job with several hosts
     [chooses one](running.md#which-network-the-workers-use)."""

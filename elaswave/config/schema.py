@@ -31,8 +31,8 @@ class Checkpoint(Section):
     """Number of checkpoints to keep."""
     keep_older: Annotated[Count, Field(le=30, repr=False)] = 4
     """Number of older checkpoints, 2, 4, 8... intervals old, to roll back to after [silent data
-    corruption](wrong_results.md). They are kept while a training runs with `elasticity.recheck`; none if you set
-    `keep`, but not this."""
+    corruption](guarantees.md#silent-data-corruption). They are kept while a training runs with `elasticity.recheck`;
+    none if you set `keep`, but not this."""
     folder: str = ""
     """Shared storage if the job spans hosts, or a URL such as `s3://bucket/run`. Empty: `checkpoints` in the run
     folder."""

@@ -3,6 +3,10 @@
 All workers restart for that, from an older checkpoint: see `core.restart`.
 
 Early in a run no checkpoint may be needed: the script recreates the state of step 0, which its digest verifies.
+
+That needs an unsharded model. Without an older checkpoint, with `step.once` or fast numerics, and in a script's second
+training, the job only names the step from which the run is doubtful. For a rollback, all workers exit with status 71.
+An agent whose only worker is faulty exits with status 1.
 """
 
 import base64

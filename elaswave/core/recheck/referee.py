@@ -2,6 +2,20 @@
 
 An engine computes the batches and compares their digests. A mismatch starts an *inquiry*, which repeats the batch on
 all workers. They prepare a *ruling* together, and enforce it once they have agreed that none has failed meanwhile.
+
+What is compared, and when:
+
+- A batch's gradients: in random steps, in a run's third step, and in a new worker's first. In a pipeline that needs
+  exact numerics, and hooks and the loss function see the extra micro-batch.
+- A short burn-in of the CPU: before a worker joins, among hosts of one kind.
+- The all-reduce, by digests of its parts: in the share `recheck` of the steps.
+- The weights of an unsharded model: after every step.
+- Those of a sharded model: in checked steps, by the holders of snapshots; of large parameter groups one parameter in
+  16, each time another. A checked step also compares the optimizer's results, unless the step is repeated, or the
+  optimizer is on CPUs and has hooks of the script's.
+- Those of a pipeline: every `snapshot.scrub_steps`, with `snapshot.mode = "gradient"`.
+
+DeepSpeed's engine has no check.
 """
 
 import socket

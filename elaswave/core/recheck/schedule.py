@@ -1,6 +1,10 @@
 """Decides which worker recomputes which batch of another one (pure).
 
 All members draw the same schedule, so no message is needed. They check in the same steps, so none waits for another.
+
+With m batches per worker, a step is checked with probability q = m * `recheck`. A fault that spoils the share p of a
+worker's batches is found after 1 / (q (2p - p^2)) steps on average. In a pipeline of s stages, q is divided by s, or by
+2s without a second replica.
 """
 
 from collections.abc import Collection

@@ -2,6 +2,8 @@
 
 Training is bitwise reproducible. So the first repeated step with another digest is the first corrupted one after the
 checkpoint, and the repeated run is correct if that checkpoint is.
+
+If no step differs, or one in the first half does, the job goes back twice as far.
 """
 
 import math

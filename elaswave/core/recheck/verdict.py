@@ -5,6 +5,21 @@ repetitions show whose results are stable. The records show where they diverge: 
 proves a faulty processor, while other operations or arguments are caused by the script.
 
 No worker is expelled without proof: a false alarm is worse than a fault that is found later.
+
+The causes are:
+
+- `processor`: on one of three or more workers, an operation has another result for the same arguments; the job rolls
+  back. Or one worker's weights differ in under a quarter of a parameter, not by its script; then nothing is repeated.
+- `once`: the wrong result doesn't recur. The worker stays until its 6th time among 3 workers, 3rd among 10, or 2nd
+  among 100. The main worker stays until an operation proves the fault.
+- `undecided`: there is no majority, or a second faulty processor within 1,000 steps.
+- `new worker`: a new worker runs other operations or arguments.
+- `script`: another worker does so, as under `if job.is_main:`. A fault outside of torch, as in numpy, counts as this.
+- `kernel`: several workers don't repeat their results, or differ only in compiled code.
+- `machine`: the CPU, threads, driver or settings differ.
+
+After the last three, results depend on which worker computes what. With two workers or a sharded model, a fault that
+comes and goes in step 1, 2, 4, 8 and so on ends the job, as a batch that doesn't repeat its gradients.
 """
 
 import math

@@ -1,4 +1,10 @@
-"""Compares one worker's weights and buffers with those of the others, in every step."""
+"""Compares one worker's weights and buffers with those of the others, in every step.
+
+Where frozen weights are at least 80 % of the model, as with LoRA, a step reads a sixteenth of each. A change that torch
+counts, or that covers a whole weight, still shows in its step. A flipped bit, or a write to a few elements through
+`.data`, shows within 16 steps, and a warning names those steps. The last step, and those of periodic checkpoints, read
+all.
+"""
 
 import zlib
 from collections.abc import Mapping, Sequence
