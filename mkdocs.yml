@@ -69,8 +69,6 @@ nav:
       - troubleshooting.md
   - Understand:
       - guarantees.md
-      - new_workers.md
-      - shrinking.md
       - benchmarks.md
   - Reference:
       - api.md
@@ -85,7 +83,6 @@ nav:
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
-      - replacements.md
       - ranks.md
       - extending.md
       - repository/tests/README.md

@@ -5,6 +5,10 @@ on the answer. So when that worker ends, its launcher starts a *successor*: a pr
 first line, sandboxed, and is told "yes". `script/loop/succession.py` brings it to where the others are.
 
 Imports no torch: frameworks ask before the script has joined its job.
+
+Network calls are repeated. If the main worker's node is gone, the last rank exits, and the successor takes its device.
+Its open files, and its runs of W&B and MLflow, continue. A framework's own checks for the main worker count as setup
+only with `elasticity.script_state=explicit`.
 """
 
 import json

@@ -2,6 +2,10 @@
 
 The standby itself becomes the worker, as it has the connection to the node, and all its threads. The agent adopts the
 fork as the next standby. So however many workers fail, the beginning of the script never runs again.
+
+That is so on CPUs. The next standby can't be forked, and starts at the script's first line, if the script runs on an
+accelerator. Nor can it if the script has started threads or processes before its first step, has made temporary files,
+or shares more than 256 MB. TensorBoard's writer doesn't count as a thread.
 """
 
 import contextlib

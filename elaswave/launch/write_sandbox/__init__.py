@@ -5,6 +5,11 @@ A spare or a new worker repeats what the other workers have done before: their `
 `base/kernels/seal.c` does the work, below Python, so that it holds for libraries in C and for child programs, too.
 
 Imports no torch, as a script may set variables before it does so.
+
+A sandboxed process removes and renames nothing. It writes to temporary stand-ins, which it can read back but not list.
+Some writes are real: those to the run folder, to the process's temporary files, and to the caches of Triton, Inductor,
+torch's extensions, CUDA and the Hub. Before the training, missing files such as downloads are really written, too.
+`descriptors` says what becomes of open files.
 """
 
 from elaswave.launch.write_sandbox.descriptors import (

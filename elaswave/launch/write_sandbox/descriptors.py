@@ -1,4 +1,11 @@
-"""Open files of a sandboxed process: it writes to stand-ins, and to real files once it takes part."""
+"""Open files of a sandboxed process: it writes to stand-ins, and to real files once it takes part.
+
+- A text file, or one that was opened to append, continues at the end of the real file.
+- A memory map of the same size, SQLite outside of a transaction, and a file with the same content continue in the real
+  file.
+- Of any other file, such as HDF5, Parquet, gzip, LMDB, or SQLite in WAL mode, the rest goes to `name.2.ext`, and a
+  message says so.
+"""
 
 import contextlib
 import ctypes

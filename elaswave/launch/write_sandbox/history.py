@@ -7,6 +7,24 @@ From then on it needs those files, as scripts load what the main worker has save
 
 A script may also name its output folder by those that exist. So a new worker misses a folder that a setup has made as
 the first workers in its role have, until it comes to make that itself. See `base/kernels/file_history.c`.
+
+This holds for standbys, for workers that the job restarts from its own checkpoint, and for each training of a script.
+The setup of a new worker finds:
+
+- the real file, if it was written before the training or by another program, or is one of the job's own checkpoints;
+- nothing, if the training has created it or renamed it into place; also in listings and for `get_last_checkpoint`;
+- the earlier file, if the setup has read it, and it was overwritten or removed since;
+- of a folder that the setup has made, such as `out/run-0`, nothing where the first workers have missed it, until it
+  makes that folder or writes into it;
+- the real folder, if a setup has opened, listed or looked up a file in it, so that nothing is prepared twice. Listings
+  miss it as above once the training has created something in it.
+
+A new main worker gets the answers that the main worker got. Any other finds a folder that one of the other workers has
+found. Lookups, such as `exists`, and listings, such as `glob`, count separately.
+
+The run folder keeps the checkpoint that the script has resumed from until the job ends. If the script removes that or
+renames another file over it, a hard link keeps it. If the script overwrites or moves it, or the run folder is on
+another file system, it is copied once. A step that writes no file costs nothing.
 """
 
 import ctypes
@@ -44,7 +62,7 @@ FILTER_BYTES = 128 << 10
 WRITTEN_MAX = 1000  # paths that a checkpoint names
 SEES_PRESENT = (
     "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
-    "at another place than the others have; see docs/new_workers.md#scripts-that-resume-by-themselves"
+    "at another place than the others have; see docs/recovery.md#scripts-that-resume-by-themselves"
 )
 
 

@@ -2,6 +2,9 @@
 
 Survivors that come to a place where they need a missing rank wait there for its replacement: see `rank_snapshots` and
 `replay/rank_catch_up`. If none comes, they imitate the missing ranks, or save and end.
+
+Compiled code that reads `dist.get_rank()` rules out that imitation. In a job that was started with fewer workers than
+ranks, such code is compiled again whenever its rank changes.
 """
 
 import math
@@ -42,7 +45,7 @@ OTHER_WEIGHTS = "hooks have changed the weights in this step, which a replacemen
 LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
 IMITATED = (
     "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
-    "lack their batches{evaluations}; see docs/shrinking.md"
+    "lack their batches{evaluations}; see docs/recovery.md#without-a-replacement"
 )
 
 

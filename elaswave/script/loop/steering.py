@@ -2,6 +2,13 @@
 
 A value can stand in for the missing one if the script only logs the result, or if the ranks have never differed there.
 Otherwise the job needs all its ranks, and saves and ends if it can't have them.
+
+The ranks are compared at calls 1, 2, 4 and so on, which synchronizes the GPU, and the survivors at every call. If the
+ranks had not yet differed in a collective, as in the first epoch, the job shrinks until it comes there, and saves then.
+Its weights are right, but a rank's sums lack batches, so the message names the last step from which a resume is exact.
+
+A value also stands in if the job was started with fewer workers than its world size. A message names the collective and
+the use.
 """
 
 import sys

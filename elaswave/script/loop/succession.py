@@ -6,6 +6,15 @@ the script up to that place, loads the state, and is the main worker from there 
 so it gets the state again after each step of an optimizer. Before the next step all wait, and it joins as a new worker.
 
 So all that the main worker does alone is done at least once, with the values that the script had there.
+
+The exceptions are:
+
+- With a sharded model, the successor takes part in the interrupted step. It can't repeat code outside of steps, so all
+  restart for that; see `main_restart`.
+- In a pipeline, the successor takes part in the step. Code after a step's commit, or after the training, is not
+  repeated.
+- If the run folder isn't shared, or `script_state` is `off` or `explicit`, the successor joins before the next step. A
+  message names the step whose logging or saving was skipped.
 """
 
 import atexit
@@ -28,7 +37,7 @@ if TYPE_CHECKING:
 
 WAITING = (
     "the others wait for a new main worker to run the script from its first line, as it asks `is_main` before its "
-    "first batch; see docs/new_workers.md#the-main-worker"
+    "first batch; see docs/recovery.md#the-main-worker"
 )
 JOIN = Request(journal=None, events=None, state="", point=None)
 MISSED = "has not come to the place of the script at which the others wait for a main worker"

@@ -2,6 +2,10 @@
 
 A replay repeats all steps between two inspections that differ, and those before the first and after the last one of a
 loop. So inspections are most useful at both ends of a loop, and early in a training, when scripts make their objects.
+
+An inspection follows steps 1, 4, 16 and so on, the end of the first epoch, and each checkpoint. Otherwise, the time
+between two is 250 times as long as one takes. Inspections take at most 1 % of a long run. An epoch that is shorter than
+about 200 inspections may be replayed completely.
 """
 
 from dataclasses import dataclass, replace

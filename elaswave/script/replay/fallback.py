@@ -3,6 +3,11 @@
 A new worker that has skipped steps and then fails, or differs from the others, is followed by one that replays all. A
 resumed run starts again with all steps, and then with none. Workers leave the mode in the run folder for the processes
 that the agent starts next; a process without a launcher executes its script anew.
+
+An inspection misses some things, such as a variable inside a library, or a file's content. A worker that has replayed
+all steps and still differs, has other data, or fails five times, exits with a message, and isn't replaced. A resumed
+run that replays no step names what it may lack. If the code between loops fails, as when it loads a deleted file, the
+run ends; `job.resume_epoch()` avoids that. A notebook can't restart itself.
 """
 
 import multiprocessing

@@ -3,6 +3,16 @@
 If two inspections find the same structure, the steps between them have changed nothing but values. The journal then
 gets a skip that has these values, and adjacent skips merge. So a replay runs the first and the last step of each loop,
 and the few steps in which the script has made objects or hooks.
+
+An inspection covers all that the script can reach. The structure is its objects, aliases, functions and hooks.
+
+- Steps that change only values are skipped: numbers, strings, tensors, arrays, random generators, lists and dicts of
+  these, the count of `enumerate` or tqdm, a `range` around `next`. What only the main worker changes doesn't count.
+- If a step makes or changes an object once, the steps between the two inspections around it are replayed: a hook, a
+  scheduler, a copy of the model, a patched class, `os.environ`.
+- If steps change an object all the time, all are replayed: an iterator, `zip` around the steps, a growing list of
+  objects or named tuples, a queue, a pandas table. `job.keep` doesn't help while the script holds an iterator.
+- So they are if the script holds an opaque object, such as an SQLite connection.
 """
 
 from collections import Counter
@@ -250,7 +260,7 @@ class Inspector:
                 "no skips",
                 f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
                 "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
-                "use numbers, tensors, lists and dicts: see docs/new_workers.md",
+                "use numbers, tensors, lists and dicts: see docs/recovery.md#new-workers",
             )
 
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------

@@ -2,6 +2,10 @@
 
 Inspections may miss something that the script has changed. New workers are compared with the others, but a resumed run
 has nobody. So when the step after a checkpoint is done, its digest is written into that checkpoint's folder.
+
+That file is `next_step.json`. It needs exact numerics, and a checkpoint that was written at a stop has none. If the
+step differs, the run restarts and replays all steps. If the script or the settings have changed, it only says that the
+step differs. The check misses an effect that shows only later, as with a learning rate of 0.
 """
 
 import json

@@ -2,6 +2,10 @@
 
 Between two steps, the main worker tells the others what it has changed since the script asked who it is, and all that
 it has changed in callbacks. Of that, each keeps what it hasn't changed itself, and sets it when it takes over.
+
+These are numbers, strings, lists, dicts, tensors and arrays, in variables or in attributes of the script's own objects.
+Of a growing list, only the new entries are sent. If the main worker fails between the end of its work and that moment,
+the changes of that step are lost.
 """
 
 import base64
@@ -28,7 +32,7 @@ from elaswave.script.variables.objects import LONG_CONTAINER, Reached, Roots, is
 from elaswave.script.variables.values import PARTS_MAX
 
 REBOUND_BYTES_MAX = 16 << 10  # a larger tensor that each step binds anew is probably a batch
-REMEDY = "change them on all workers, see docs/new_workers.md#the-main-worker"
+REMEDY = "change them on all workers, see docs/recovery.md#the-main-worker"
 
 
 class MainValues:

@@ -1,4 +1,15 @@
-"""What the script's loop over the steps holds on the interpreter's stack, where no variable leads to it."""
+"""What the script's loop over the steps holds on the interpreter's stack, where no variable leads to it.
+
+A script may count its steps itself, as in `for step in range(steps): batch = next(batches)`. An inspection then reads
+the iterators of all running `for` statements, and a skip sets them. So a replay skips steps within `while`, and within
+`for` over `range` or `itertools.count()`, also nested, in `enumerate` or `zip`, or with a progress bar. It runs all
+steps:
+
+- within `for` over anything else that advances, such as a list, or over a range that differs between the ranks;
+- within a call that loops in C, such as `sum(map(...))`;
+- with a changing number in the same expression, as in `total += train(next(batches))`;
+- on Python 3.15, and on builds without the GIL.
+"""
 
 import dis
 import gc

@@ -4,6 +4,13 @@ A worker that has the batches of a lost one must run the loop's body for each of
 additional runs is put back, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
 around the loader, and a `break` or `return` that has ended the loop. `batch_route` decides whether a loop holds
 anything else there.
+
+The body also runs again where a sharded model repeats a step. `is_main_process` is false in additional runs. A `break`
+or `return` takes effect when the step is complete.
+
+A loop whose iterator can't be set back needs all its ranks; with a sharded model, all workers restart after a failure.
+With a larger `ELASWAVE_WORKERS` it is refused in the first step. A run that resumes a checkpoint of ElasWave gets a
+warning instead. So does a body that first advances another iterator after step 2.
 """
 
 import dis
