@@ -57,10 +57,7 @@ nav:
       - differences.md
       - unedited.md
       - fsdp.md
-      - deepspeed.md
-      - trl.md
       - toolkits.md
-      - torchtitan.md
       - loaders.md
       - evaluation.md
       - parity.md
@@ -72,9 +69,6 @@ nav:
       - troubleshooting.md
   - Understand:
       - guarantees.md
-      - new_workers.md
-      - shrinking.md
-      - wrong_results.md
       - benchmarks.md
   - Reference:
       - api.md
@@ -89,7 +83,6 @@ nav:
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
-      - replacements.md
       - ranks.md
       - extending.md
       - repository/tests/README.md
