@@ -104,12 +104,13 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
 def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
     """A moment is a number of calls behind a place, so it may lie in any code. Half of the ranks' kills hit rank 0."""
     draw = random.Random(f"{program} {seed}")
-    case = {"framework": program.split()[0], "is_sharded": "fsdp" in program, "workers": 2 + seed % 2}
+    workers = 3 if program == "own_loop" else 2 + seed % 2  # its steps are so short that two kills may overlap
+    case = {"framework": program.split()[0], "is_sharded": "fsdp" in program, "workers": workers}
     places = [(1, "batch"), (4, draw.choice(["batch", "evaluation"])), (8, "evaluation"), (12, "batch")]
-    ranks = (draw.randrange(2) * draw.randrange(1, case["workers"]) for _ in places)
+    ranks = (draw.randrange(2) * draw.randrange(1, workers) for _ in places)
     kills = [(*place, rank, int(CALLS_MAX * draw.random() ** 2)) for place, rank in zip(places, ranks, strict=True)]
     standbys = seed // 2 % 2
-    kills += standbys * [(0, "standby", "1", draw.randrange(CALLS_MAX))]
+    kills += standbys * [(0, "standby", True, draw.randrange(CALLS_MAX))]
     run(case, tmp_path / "healthy")
     check_files(tmp_path, run(case | {"kills": kills}, tmp_path / "killed", ELASWAVE_SPARES=str(standbys)))
 

@@ -4,6 +4,7 @@ The variable CASE says in what framework, and has `kills`: a step, place and ran
 which that worker kills itself once. With `notice`, its launcher is told to stop instead.
 """
 
+import ctypes
 import json
 import os
 import random
@@ -188,6 +189,7 @@ def with_own_loop():
     with import_module("elaswave").join() as job:
         job.keep(net, optimizer)
         for step in job.steps(DataLoader(samples(STEPS), ROWS), batches_per_step=CASE.workers, epochs=EPOCHS):
+            import_module("support.replaced").await_members(job, CASE.workers)
             die_once(step.number, "batch", lambda: job.member.rank)
             for batch in step:
                 net(batch["x"]).backward()
@@ -293,5 +295,5 @@ def with_lightning():
 
 
 if __name__ == "__main__":
-    die_once(0, "standby", lambda: os.environ.get("ELASWAVE_SPARE"))
+    die_once(0, "standby", lambda: bool(ctypes.CDLL(None).getenv(b"ELASWAVE_SPARE")))  # os.environ hides it
     globals()[f"with_{CASE.framework}"]()
