@@ -59,6 +59,7 @@ from elaswave.integrations.trl.evaluation import generation_of
 from elaswave.job import Job
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.assigned import assigned
 from elaswave.script.legacy.trainer_step_size import keep_step_size
 from elaswave.script.loop.step import Step
 
@@ -196,12 +197,8 @@ class Elastic(_AnyTrainer):
     def __call_on_train_begin(self, is_called: Callable[[Any], bool]) -> None:
         """Call `on_train_begin` of the callbacks that `is_called` selects."""
         handler = self.callback_handler
-        all_callbacks = handler.callbacks
-        handler.callbacks = [*filter(is_called, all_callbacks)]
-        try:
+        with assigned(handler, callbacks=[*filter(is_called, handler.callbacks)]):
             handler.call_event("on_train_begin", self.args, self.state, self.control)
-        finally:
-            handler.callbacks = all_callbacks
 
     def log(self, logs: dict[str, Any], *args: Any, **more: Any) -> None:
         """Log as the Trainer does. If the main worker fails before it has logged this, its successor logs it."""

@@ -42,6 +42,7 @@ from elaswave.integrations.sharding.request import DISPATCHED
 from elaswave.integrations.sharding.variables import asks_for_sharding, take_variables
 from elaswave.job import Job
 from elaswave.launch.launch_settings import adopt_timeout
+from elaswave.script.assigned import assigned
 from elaswave.state.checkpoint import remote, updates
 
 if TYPE_CHECKING:
@@ -470,16 +471,9 @@ class Accelerator(accelerate.Accelerator):
             launched.world.wait_for_workers()
         return staging
 
-    @contextmanager
-    def __without_sharded_states(self) -> Iterator[None]:
+    def __without_sharded_states(self) -> AbstractContextManager[None]:
         """Hide sharded models and their optimizers from Accelerate's own saving and loading in this context."""
-        models, optimizers = self._models, self._optimizers
-        if self.__sharded is not None:
-            self._models, self._optimizers = [], []
-        try:
-            yield
-        finally:
-            self._models, self._optimizers = models, optimizers
+        return nullcontext() if self.__sharded is None else assigned(self, _models=[], _optimizers=[])
 
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
         """Load a checkpoint. Before the first training loop the run resumes; after a loop it keeps its position."""

@@ -15,6 +15,7 @@ from accelerate.utils import RNG_STATE_NAME, ProjectConfiguration
 from elaswave.base.files import move_file
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.assigned import assigned
 from elaswave.state.checkpoint import folders, updates
 
 NUMBERED = re.compile(r"checkpoint_(\d+)")
@@ -66,16 +67,13 @@ def writing(
     surplus = _surplus(project, but_for=final if is_begun else None) if is_numbered else []
     if is_numbered and not is_begun and final.exists() and final not in surplus:
         raise ValueError(f"{final} already exists; set the project's iteration to the number of the next checkpoint")
-    project.automatic_checkpoint_naming = False  # so that Accelerate writes to the folder that it is given
-    try:
+    with assigned(project, automatic_checkpoint_naming=False):  # so that Accelerate writes to the given folder
         if final.exists():
             writing_folder = updates.updating(final)
         else:
             writing_folder = updates.creating(final, _staging_parents(final, is_numbered=is_numbered))
         with writing_folder as folder:
             yield folder
-    finally:
-        project.automatic_checkpoint_naming = is_numbered
     for older in surplus:
         if older != final:
             shutil.rmtree(older, ignore_errors=True)

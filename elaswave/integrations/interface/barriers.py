@@ -10,6 +10,7 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.main_tasks import main_tasks
 
 if TYPE_CHECKING:
@@ -34,12 +35,8 @@ class Barriers:
     @contextmanager
     def skipped(self) -> Iterator[None]:
         """Let barriers pass in this context, as in hooks that one worker calls alone to take or load a state."""
-        before = self._are_skipped
-        self._are_skipped = True
-        try:
+        with assigned(self, _are_skipped=True):
             yield
-        finally:
-            self._are_skipped = before
 
     def barrier(self) -> None:
         """Serve `torch.distributed.barrier`, in the way that fits the present place in the script.
@@ -117,11 +114,8 @@ class Barriers:
             return
         if not is_first and not self._try_to_meet():
             self.wait_for_workers(patience_s)
-        self._is_in_turn = True
-        try:
+        with assigned(self, _is_in_turn=True):
             yield
-        finally:
-            self._is_in_turn = False
         if is_first and not self._try_to_meet():
             self.wait_for_workers()
 

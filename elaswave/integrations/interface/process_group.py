@@ -5,8 +5,8 @@ Every collective is one `World.gather`. So it is logged, waits for replacements,
 
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from functools import partial
 from itertools import chain
@@ -26,6 +26,7 @@ from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
 from elaswave.links.process_group import Tensors, completed_work
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.passes import Combine, copy_of
 from elaswave.state import states
 
@@ -117,14 +118,9 @@ class _Unfitting(BaseException):
 present = _Present()
 
 
-@contextmanager
-def calling(call: FrameworkCall) -> Iterator[None]:
+def calling(call: FrameworkCall) -> AbstractContextManager[None]:
     """Note that the framework's own code runs this collective within the context."""
-    before, present.call = present.call, call
-    try:
-        yield
-    finally:
-        present.call = before
+    return assigned(present, call=call)
 
 
 def run_collective(world: World, call: FrameworkCall, collective: Callable[[Any], Any], value: Any) -> Any:

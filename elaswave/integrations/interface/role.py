@@ -13,6 +13,7 @@ from elaswave.job import Job
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -137,13 +138,8 @@ class Role:
 
         With `as_main`, it is also told that it is the main worker.
         """
-        before = self._acts_as_main
-        self._acts_as_main |= as_main
-        try:
-            with main_tasks.working_alone():
-                yield
-        finally:
-            self._acts_as_main = before
+        with assigned(self, _acts_as_main=self._acts_as_main or as_main), main_tasks.working_alone():
+            yield
 
     def _set_is_main(self, is_main: bool) -> None:
         """Record the role, and call the takeover callback if this worker has just become the main one."""

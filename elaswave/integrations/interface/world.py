@@ -34,6 +34,7 @@ from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_tasks import main_tasks
@@ -44,6 +45,10 @@ WHILE_LOADING = (
     "is called while a batch is loaded, which a worker does alone, so it has only this rank's value",
     "call it where the batch is computed",
 )
+
+
+class _Thread(threading.local):
+    is_alone = False
 
 
 class World:
@@ -76,7 +81,7 @@ class World:
         self.wait_for_workers = self.barriers.wait_for_workers
         self.without_barriers = self.barriers.skipped
         self._pid = os.getpid()
-        self._thread = threading.local()
+        self._thread = _Thread()
         self._evaluations = set[object]()  # a token for each open `evaluating` context
         self._notices = Notices(log)
         self.imitated: ImitatedRank | None = None
@@ -91,30 +96,21 @@ class World:
         This is for code of a framework that would otherwise divide work which the job divides itself. Where that
         code calls the script, `alone(False)` shows all ranks again.
         """
-        before = self.is_shown_alone
-        self._thread.is_alone = is_alone
-        try:
+        with assigned(self._thread, is_alone=is_alone):
             yield
-        finally:
-            self._thread.is_alone = before
 
     @property
     def is_shown_alone(self) -> bool:
         """Whether this thread is within `alone`."""
-        return getattr(self._thread, "is_alone", False)
+        return self._thread.is_alone
 
     @contextmanager
     def as_rank(self, imitated: ImitatedRank) -> Iterator[None]:
         """Act as a given rank in this context, also within `alone`, as for its batch of a framework's evaluation."""
-        before = self.imitated, self.is_shown_alone
-        self.imitated = imitated
-        self._thread.is_alone = False
-        if not imitated.is_loading:
-            self._forget_other_compiled_rank()
-        try:
+        with assigned(self, imitated=imitated), assigned(self._thread, is_alone=False):
+            if not imitated.is_loading:
+                self._forget_other_compiled_rank()
             yield
-        finally:
-            self.imitated, self._thread.is_alone = before
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

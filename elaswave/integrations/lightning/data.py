@@ -12,6 +12,7 @@ from elaswave.config import ENDLESS
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import data_parallel, launched
 from elaswave.integrations.lightning.package import RunningStage, _get_distributed_sampler, _parse_num_batches
+from elaswave.script.assigned import assigned
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.legacy.corrections import Corrections
 from elaswave.script.legacy.step_size import LoopLimits
@@ -37,11 +38,8 @@ def evaluating_for_all(trainer: Any, workers: int) -> Iterator[None]:
     """
     ranks = workers if trainer._accelerator_connector.use_distributed_sampler else 1
     limits = {name: getattr(trainer, name) for name in ("limit_val_batches", "limit_test_batches")}
-    vars(trainer).update({name: limit * ranks for name, limit in limits.items() if isinstance(limit, int)})
-    try:
+    with assigned(trainer, **{name: limit * ranks for name, limit in limits.items() if isinstance(limit, int)}):
         yield
-    finally:
-        vars(trainer).update(limits)
 
 
 class Epoch:

@@ -22,6 +22,7 @@ from elaswave.integrations.lightning.package import CSVLogger, LightningModule, 
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.assigned import assigned
 from elaswave.script.loop import trackers
 from elaswave.script.loop.step import Step
 
@@ -151,14 +152,9 @@ class DirectRows:
                 stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
             yield
 
-    @contextmanager
-    def awaited(self) -> Iterator[None]:
+    def awaited(self) -> AbstractContextManager[None]:
         """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""
-        self._is_awaited = True
-        try:
-            yield
-        finally:
-            self._is_awaited = False
+        return assigned(self, _is_awaited=True)
 
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
         """Pass a row to a logger's original `plain_log`; the main worker flushes it, and the others keep a copy.

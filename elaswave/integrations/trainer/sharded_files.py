@@ -35,6 +35,7 @@ from elaswave.integrations.trainer.checkpoint_shards import (
 )
 from elaswave.integrations.trainer.progress import other_modules
 from elaswave.job import Job, loop_of
+from elaswave.script.assigned import assigned
 
 UPLOAD_VARIABLES = ("WANDB_LOG_MODEL", "HF_MLFLOW_LOG_ARTIFACTS", "CLEARML_LOG_MODEL")
 """Environment variables that make callbacks of transformers upload a checkpoint as soon as it is saved."""
@@ -187,11 +188,8 @@ class ShardedFiles:
         """
 
         def write_once() -> None:
-            self.is_writing = True
-            try:
+            with assigned(self, is_writing=True):
                 write()
-            finally:
-                self.is_writing = False
 
         write_whole_model(self._job, self._trainer.model, write_once, has_weights=has_weights, in_bf16=in_bf16)
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypedDict
 import numpy as np
 from torch.utils._pytree import tree_map
 
+from elaswave.script.assigned import assigned
 from elaswave.state import states
 
 Metrics = dict[str, list[float]]
@@ -115,13 +116,9 @@ def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
     if not getattr(trainer, "log_completions", False):
         yield table
         return
-    before = trainer._logs
-    trainer._logs = _empty_like(before)
-    try:
+    with assigned(trainer, _logs=_empty_like(trainer._logs)):
         yield table
         table |= portable(_as_lists(trainer._logs))
-    finally:
-        trainer._logs = before
 
 
 def show_tables(trainer: Any, tables: Sequence[Mapping[str, Any]]) -> None:

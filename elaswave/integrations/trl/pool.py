@@ -25,6 +25,7 @@ from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeigh
 from elaswave.job import Job
 from elaswave.links.torch_group import RUNTIME_CONNECT
 from elaswave.run import event_fields
+from elaswave.script.assigned import assigned
 
 Question = Callable[[Client], Any]
 ASSUMED_INFO = {"model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}}
@@ -85,15 +86,11 @@ class ServerPool:
     @contextmanager
     def serving(self, job: Job) -> Iterator[None]:
         """Let the job keep the answers for its batches in this context, and tell it of waits and failed servers."""
-        before = self._job
-        self._job = job
-        if before is None:
+        if self._job is None:
             for server in self._servers:
                 server.loss = None  # a server that is still down is then reported again, as an event of the job
-        try:
+        with assigned(self, _job=job):
             yield
-        finally:
-            self._job = before
 
     # -- what TRL asks -----------------------------------------------------------------------------------------
 

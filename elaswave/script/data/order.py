@@ -23,6 +23,7 @@ from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.assigned import assigned
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.permutations import PermutedBatches, first_and_last_of, permuted_batches
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
@@ -260,11 +261,8 @@ def _without_ranks() -> Iterator[None]:
             _warn_of_hidden_group()
         return False
 
-    torch.distributed.is_initialized = answer
-    try:
+    with assigned(torch.distributed, is_initialized=answer):
         yield
-    finally:
-        torch.distributed.is_initialized = is_initialized
 
 
 @cache

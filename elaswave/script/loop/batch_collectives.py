@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.errors import PeerLost
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.passes import CERTAIN, Attempt, Call, Combine, Knowledge, Report, Result, after_pass
 from elaswave.script.loop.stored_ranks import StoredRanks
 from elaswave.state import states
@@ -118,13 +119,9 @@ class BatchCollectives:
     @contextmanager
     def between_rounds(self, number: int) -> Iterator[None]:
         """Answer the collectives of the hooks that all workers call before the round of this batch."""
-        interrupted = self._batch
-        self._batch = OpenBatch(number, is_own=False, is_between_rounds=True)
         self._num_pauses += 1
-        try:
+        with assigned(self, _batch=OpenBatch(number, is_own=False, is_between_rounds=True)):
             yield
-        finally:
-            self._batch = interrupted
 
     def begin_work(self) -> None:
         """Record that the script begins the batch's own computation, as opposed to the hooks before it.

@@ -25,6 +25,7 @@ from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.device import CPU
 from elaswave.core.recheck.operations import OPERATIONS_MAX, RecordingMode, digest_of_values, has_values
+from elaswave.script.assigned import assigned
 from elaswave.script.kept import is_sharded
 
 OVERWRITING = (torch.ops.aten.copy_, torch.ops.aten.fill_, torch.ops.aten.zero_)  # they don't read their first argument
@@ -130,11 +131,8 @@ class DataFlow(RecordingMode):
         """Record the digest and the writer of a gradient that reaches a parameter. This is a backward hook."""
         if gradient is None or self._num_calls >= OPERATIONS_MAX:
             return
-        self._is_paused = True
-        try:
+        with assigned(self, _is_paused=True):
             self.gradients += map(self._operand, _tensors_in(gradient.to_local() if is_sharded(gradient) else gradient))
-        finally:
-            self._is_paused = False
 
 
 def _tensors_in(value: Any) -> list[torch.Tensor]:

@@ -20,7 +20,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -34,6 +34,7 @@ from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
 from elaswave.links.mesh import POLL_MAX_S, Mesh
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.handover import Answer
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to
 from elaswave.script.loop.main_restart import main_restart
@@ -324,13 +325,9 @@ class MainTasks:
 
         This is for a task that no successor has done, and that all wait for.
         """
-        before = self._stands_in_for, self._is_standing_in
-        self._is_standing_in = True
-        self._stands_in_for = view.main if (view := self._newest_view()) else ""
-        try:
+        view = self._newest_view()
+        with assigned(self, _is_standing_in=True, _stands_in_for=view.main if view else ""):
             yield
-        finally:
-            self._stands_in_for, self._is_standing_in = before
 
     def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
         """Warn if a main worker's task falls to a worker that has skipped the `if is_main` setup, or is left out.
@@ -402,15 +399,9 @@ class MainTasks:
     def is_alone(self) -> bool:
         return self._is_alone
 
-    @contextmanager
-    def working_alone(self) -> Iterator[None]:
+    def working_alone(self) -> AbstractContextManager[None]:
         """Let this worker act without the others in this context: it counts no barriers, and waits for nobody."""
-        before = self._is_alone
-        self._is_alone = True
-        try:
-            yield
-        finally:
-            self._is_alone = before
+        return assigned(self, _is_alone=True)
 
     def _loop(self) -> "Loop | None":
         """Return the loop of the present training; None outside of a training."""

@@ -27,6 +27,7 @@ from typing import Any
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.run.events import StepPart
+from elaswave.script.assigned import assigned
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.loop.workers import ActiveWorkers
@@ -127,11 +128,8 @@ class Once:
         computation = self._computation
         assert computation is not None
         self.is_used = True
-        computation.is_in_work = True
-        try:
+        with assigned(computation, is_in_work=True):
             return self.store.get(name, span, computation.position[0], work, self._member.device, saved)
-        finally:
-            computation.is_in_work = False
 
     def reseed(self, *position: int) -> None:
         """Seed all generators after a result, so that the same numbers follow whether its work has run here or not."""

@@ -7,14 +7,15 @@ settles at least one further collective, and two passes do unless a gathered val
 
 import hashlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.errors import NotElastic
+from elaswave.script.assigned import assigned
 from elaswave.state import state_copies, states
 
 CERTAIN = "certain"  # in place of the digest of an answer that was no guess
@@ -132,17 +133,12 @@ class Attempt:
                 raise
         return Report(self.calls, False)
 
-    @contextmanager
-    def without_guesses(self) -> Iterator[None]:
+    def without_guesses(self) -> AbstractContextManager[None]:
         """End the attempt at a collective without a certain result in this context, in place of guessing.
 
         This is for collectives before the batch's work, which a guess would waste.
         """
-        self._may_guess = False
-        try:
-            yield
-        finally:
-            self._may_guess = True
+        return assigned(self, _may_guess=False)
 
     def gather(self, name: str, value: Any) -> list[Any]:
         """Record this rank's call, and return the values of all ranks: certain ones if known, or else a guess.

@@ -14,6 +14,7 @@ from elaswave.errors import Differs
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.exit_report import this_worker
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.handover import SuccessorRole
 from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.script.replay import journal, modes, numbers
@@ -234,13 +235,8 @@ class Replay:
 
         This is for work of the members that a new worker doesn't repeat, or does in another way.
         """
-        before = self._is_unrecorded, self.numbers.is_active
-        self._is_unrecorded = True
-        self.numbers.is_active = False
-        try:
+        with assigned(self, _is_unrecorded=True), assigned(self.numbers, is_active=False):
             yield
-        finally:
-            self._is_unrecorded, self.numbers.is_active = before
 
     # -- recording -----------------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ MAY_IMPORT = (
     "launch.worker.import_hooks launch.unedited.frameworks.replace_class launch.unedited.assigned_methods",
     "script.data.streams script.data.epochs.BatchPosition script.once_store.Span script.loop.trackers",
     "script.data.rank_data script.data.order.length_of script.data.batches.digest_with_objects",
-    "script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
+    "script.assigned script.data.batch_size script.variables.undo.Undo script.variables.objects.is_of_script",
     "engines.sharded.grid engines.sharded.fsdp.dtensors.part_of engines.sharded.state_files.load_unsharded",
     "links.torch_group.RUNTIME_CONNECT",
 )

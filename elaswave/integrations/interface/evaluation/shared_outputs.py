@@ -13,6 +13,7 @@ import torch
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from elaswave.job import Job, loop_of
+from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.evaluation import share_list
 from elaswave.state import rng
@@ -153,10 +154,9 @@ class SharedOutputs:
             call = _call_of([args, more], self._batch)
         except LookupError:
             return compute(*args, **more)
-        self._is_in_forward = True
         call_key = f"{index} {call}"
         compute_here = partial(loop.engine.compute_together, partial(compute, *args, **more))
-        try:
+        with assigned(self, _is_in_forward=True):
             with loop.replay.unrecorded():  # a new worker computes all outputs itself
                 if call_key not in self._forms:
                     return self._compute_first_output(call_key, compute_here)
@@ -170,8 +170,6 @@ class SharedOutputs:
                 return compute_here()
             pairs = zip(leaves, form.devices, strict=True)
             return tree_unflatten([leaf if device is None else leaf.to(device) for leaf, device in pairs], form.spec)
-        finally:
-            self._is_in_forward = False
 
     def _compute_first_output(self, call_key: str, compute: Callable[[], Any]) -> Any:
         """Compute and time the first output of a call on this worker, and note whether such outputs can be shared.
