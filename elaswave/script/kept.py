@@ -1,7 +1,7 @@
 """The objects that a script keeps: models, optimizers, and others with a state. Every worker has all of them."""
 
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import compress, repeat
 from types import FunctionType
@@ -100,6 +100,11 @@ def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
                 del group[option]
             group.update(loaded)
         kept_object.param_groups = groups
+
+
+def clear_gradients(parameters: Iterable[torch.Tensor]) -> None:
+    for parameter in parameters:
+        parameter.grad = None
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
@@ -372,8 +377,7 @@ class Kept:
 
     def discard_gradients(self) -> None:
         """Remove all gradients before a step, also of frozen parameters: an optimizer would go on applying theirs."""
-        for parameter in (*self._loop_parameters, *self.parameters()):
-            parameter.grad = None
+        clear_gradients((*self._loop_parameters, *self.parameters()))
 
     def note_buffers(self) -> None:
         """Count all buffers as changed, and so as part of the state, after they were taken from another worker."""

@@ -76,7 +76,7 @@ class ShardedGradients(Gradients):
         sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
         engine = self._engine
         self.sharded_sums = ShardedSums(
-            self._numerics,
+            self.numerics,
             sharded_parts,
             exponents[size:],
             engine.collectives.carry,
@@ -91,7 +91,7 @@ class ShardedGradients(Gradients):
         """Return the gradient sums, after telling the sharded ones whether to retain each batch's gradients."""
         sums = super().open()
         assert self.sharded_sums is not None
-        self.sharded_sums.retains = self._numerics is not Numerics.FAST and self.are_retained
+        self.sharded_sums.retains = self.numerics is not Numerics.FAST and self.are_retained
         return sums
 
     @property
@@ -104,7 +104,7 @@ class ShardedGradients(Gradients):
         if not loop.ranks.sharded.are_complete:
             return False
         num_rounds = loop.request.batches_per_step * loop.assignment.partners // len(loop.workers.ids)
-        return self._numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
+        return self.numerics is Numerics.FAST or self._num_elements * num_rounds <= RETAINED_MAX
 
     def sum_again(self) -> bool:
         """Sum the retained gradients again, after their fixed-point scales did not fit. Raises PeerLost.

@@ -102,7 +102,7 @@ class Runtime:
         loop.after_handover = after_handover
         loop.may_run_ahead &= runs_ahead
         loop.script.note_held([*filter(class_of_script, held)])
-        loop.inspector.follow_framework(structure)
+        loop.inspector.framework_structure = structure
         loop.optimizer_hooks.steps_by_closure |= steps_by_closure
         loop.replayed.needs_batches &= replays_batches
 

@@ -30,7 +30,7 @@ from elaswave.integrations.lightning.package import (
     _update_fabric_loader,
     of_fabric,
 )
-from elaswave.integrations.lightning.world import InWorld, device_of, name_backend, run_reduction, seed_of_lightning
+from elaswave.integrations.lightning.world import InWorld, name_backend, run_reduction, seed_of_lightning
 from elaswave.job import Job
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring
 
@@ -172,10 +172,6 @@ class FabricStrategy(InWorld, of_fabric.DDPStrategy):
     def is_whole(self) -> bool:
         """Whether the last `backward` has completed a step; otherwise clipping and optimizers do nothing."""
         return self.__training.is_step_complete
-
-    @property
-    def root_device(self) -> torch.device:
-        return device_of(self.accelerator)
 
     def setup_module(self, module: Any) -> Any:
         self.__training.keep(module, has_wrapper=True)

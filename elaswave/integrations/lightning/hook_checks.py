@@ -42,12 +42,13 @@ def hooks_of_script(trainer: Any, *names: str) -> list[tuple[Any, str]]:
     return [
         (owner, name)
         for owner, name in product(owners, names)
-        if hasattr(owner, name) and not isinstance(owner, ProgressBar) and not _is_of_library(getattr(owner, name))
+        if hasattr(owner, name) and not isinstance(owner, ProgressBar) and not is_of_lightning(getattr(owner, name))
     ]
 
 
-def _is_of_library(hook: Any) -> bool:
-    return getattr(hook, "__module__", "").partition(".")[0] in lightning_names.PACKAGES
+def is_of_lightning(definition: Any) -> bool:
+    """Return whether a function or class is defined in Lightning."""
+    return getattr(definition, "__module__", "").partition(".")[0] in lightning_names.PACKAGES
 
 
 @contextmanager

@@ -307,9 +307,7 @@ class StepLog:
         The values of an abandoned step are NaN, but callbacks must find them.
         """
         module = self._module
-        before = module._current_fx_name
-        module._current_fx_name = "training_step"
-        for name, options in sorted(self._options.items()):
-            if name in step.means or is_abandoned:
-                type(module).log(module, name, _reduced(step, name, options, self._workers), **options)
-        module._current_fx_name = before
+        with assigned(module, _current_fx_name="training_step"):
+            for name, options in sorted(self._options.items()):
+                if name in step.means or is_abandoned:
+                    type(module).log(module, name, _reduced(step, name, options, self._workers), **options)

@@ -35,7 +35,6 @@ from elaswave.integrations.lightning.validation import divided
 from elaswave.integrations.lightning.world import (
     DividedPrediction,
     InWorld,
-    device_of,
     name_backend,
     run_reduction,
     seed_of_lightning,
@@ -146,10 +145,6 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def _setup_model(self, model: Any) -> Any:
         """Return the model without DDP around it."""
         return model
-
-    @property
-    def root_device(self) -> torch.device:
-        return device_of(self.accelerator)
 
     def setup_environment(self) -> None:
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""

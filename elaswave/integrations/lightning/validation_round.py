@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from elaswave.base import lightning_names
 from elaswave.errors import LaunchError
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.world import ImitatedRank
+from elaswave.integrations.lightning.hook_checks import is_of_lightning
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
@@ -255,7 +255,7 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
     """
     trainer = loop.trainer
     module = trainer.lightning_module
-    callbacks = [vars(callback) for callback in trainer.callbacks if not _is_of_lightning(callback)]
+    callbacks = [vars(callback) for callback in trainer.callbacks if not is_of_lightning(type(callback))]
     parts = [*module.modules()]
     weights = {*map(id, module.parameters()), *(id(part._parameters) for part in parts)}  # FSDP swaps them there
     elsewhere = {*weights, *map(id, (*parts, *trainer.callbacks))}
@@ -276,7 +276,3 @@ def _mark(loop: Any, deferred: list[Any]) -> Callable[[], None]:
         loop.batch_progress.load_state_dict(progress)
 
     return put_back
-
-
-def _is_of_lightning(callback: Any) -> bool:
-    return type(callback).__module__.partition(".")[0] in lightning_names.PACKAGES

@@ -19,12 +19,6 @@ from elaswave.integrations.lightning.package import CPUAccelerator, RunningStage
 SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
 
-def device_of(accelerator: Any) -> torch.device:
-    if accelerator is None or type(accelerator).__name__ == CPUAccelerator.__name__:
-        return torch.device("cpu")
-    return accelerator.get_parallel_devices([launched.device_index or 0])[0]
-
-
 def seed_of_lightning() -> int | None:
     """Return the seed of `seed_everything`, if any; in a new worker it becomes the job's, also for Lightning."""
     if SEED_VARIABLE not in os.environ:
@@ -54,6 +48,12 @@ class InWorld(_AnyStrategy):
     local_rank: Any = answered_by(world.claim_local_rank)
     num_nodes: Any = answered_by(lambda: world.size // world.node_size)
     node_rank: Any = answered_by(lambda: world.rank // world.node_size)
+
+    @property
+    def root_device(self) -> torch.device:
+        if self.accelerator is None or type(self.accelerator).__name__ == CPUAccelerator.__name__:
+            return torch.device("cpu")
+        return self.accelerator.get_parallel_devices([launched.device_index or 0])[0]
 
     @property
     def parallel_devices(self) -> list[torch.device] | None:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from elaswave.core.member import Member
-from elaswave.script.kept import Kept
+from elaswave.script.kept import Kept, clear_gradients
 from elaswave.script.loop.status import LoopStatus
 from elaswave.script.replay.replay import Replay
 
@@ -108,8 +108,7 @@ class CarriedGradients:
             return
         self._hidden = {number: gradient.detach().clone() for number, gradient in self._present().items()}
         self.is_on |= bool(self._hidden)
-        for parameter in self._kept.parameters():
-            parameter.grad = None
+        clear_gradients(self._kept.parameters())
 
     def state(self, *, is_used: bool) -> dict[str, Gradients]:
         """Return the carried gradients as entries for the state of the loop.

@@ -13,7 +13,7 @@ from torch import nn
 from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
 from elaswave.errors import NotElastic
-from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.kept import Kept, clear_gradients, is_sharded
 from elaswave.script.loop.data_flow import DataFlow, find_carried_state
 from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests, flat
@@ -31,6 +31,7 @@ class Gradients:
     """Gradient sums over the steps of a job, for the parameters of kept objects.
 
     Attributes:
+        numerics: the numerics of the sums, which may be narrower than the setting.
         is_determinism_checked: a batch that was computed twice has given the same gradients.
         is_first_of_two: the script computes the batch of that determinism check for the first time.
         carried_values: paths of the script's values that this batch has changed again the second time.
@@ -38,7 +39,7 @@ class Gradients:
 
     def __init__(self, kept: Kept, numerics: Numerics) -> None:
         self._kept = kept
-        self._numerics = numerics
+        self.numerics = numerics
         self._is_narrowed = False
         self.is_noisy = False  # a check has failed on a device, here or on another worker
         self.is_determinism_checked = False
@@ -52,15 +53,10 @@ class Gradients:
         self._num_parts = 0
         self._flows: list[DataFlow] = []  # the operations of the check's two computations; recorded only if `is_noisy`
 
-    @property
-    def numerics(self) -> Numerics:
-        """The numerics of the sums, which may be narrower than the setting."""
-        return self._numerics
-
     def narrow(self) -> None:
         """Switch from exact gradient sums to compact ones, which need less memory, for the rest of the run."""
-        if self._numerics is Numerics.EXACT:
-            self._numerics = Numerics.COMPACT
+        if self.numerics is Numerics.EXACT:
+            self.numerics = Numerics.COMPACT
             self._is_narrowed = True
             self.resume(self.exponents)
 
@@ -136,7 +132,7 @@ class Gradients:
         return self._sums is not None and self._sums.has_begun_overlap
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-        return make_sums(self._numerics, parameters, exponents)
+        return make_sums(self.numerics, parameters, exponents)
 
     # -- digests of a batch, to compare with those of another worker ---------------------------------------------
 
@@ -170,8 +166,7 @@ class Gradients:
     def discard(self) -> None:
         """Remove the gradients of a batch that doesn't count."""
         assert self._sums is not None
-        for parameter in self._sums.parameters:
-            parameter.grad = None
+        clear_gradients(self._sums.parameters)
 
     # -- the check that a batch repeats its bits -------------------------------------------------------------------
 

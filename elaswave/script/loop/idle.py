@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.kept import clear_gradients
 from elaswave.state.rng import restoring
 
 if TYPE_CHECKING:
@@ -24,8 +25,7 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
     if not is_idle or loop.replay.is_on:
         return
     gradients = [(parameter, parameter.grad) for parameter in loop.kept.summed_parameters()]
-    for parameter, _ in gradients:
-        parameter.grad = None
+    clear_gradients(parameter for parameter, _ in gradients)
     loop.buffers.begin()
     batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
     with restoring(loop.generators.keys), loop.opening(0):

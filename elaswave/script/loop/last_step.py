@@ -13,6 +13,7 @@ from elaswave.core.ending import error_after_saving
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.loop.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.state import script_state_of
+from elaswave.script.variables.changes import copy_on_host
 from elaswave.state import state_copies, states
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ class LastStep:
 
     def _copy_weights(self) -> Weights:
         kept = self._loop.kept
-        return [(model, state_copies.copy_state(kept.state_of(model), _copy_on_host)) for model in kept.modules]
+        return [(model, state_copies.copy_state(kept.state_of(model), copy_on_host)) for model in kept.modules]
 
     def _load(self, weights: Weights) -> None:
         for model, state in weights:
@@ -127,7 +128,3 @@ def _can_restart(loop: "Loop") -> bool:
     member = loop.member
     has_earlier_ones = member.checkpoints.are_on or not member.training_index
     return bool(loop.last_step.script_state) and has_earlier_ones and member.restart.is_possible
-
-
-def _copy_on_host(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.to("cpu", copy=True)

@@ -86,6 +86,9 @@ class MainTasks:
     """Decides whether this process is told that it is the main worker, and makes it wait for that worker's tasks.
 
     The object outlasts the trainings of its script.
+
+    Attributes:
+        is_alone: this worker is within `working_alone`.
     """
 
     def __init__(self) -> None:
@@ -95,7 +98,7 @@ class MainTasks:
         self._barriers_passed = 0
         self._last_claim_position = b""
         self._do_all_wait = False  # all workers wait at that position, and not only the one that would take over
-        self._is_alone = False
+        self.is_alone = False
         self._leads_after_training = 0  # how many trainings had ended when this worker took the lead; 0: never
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
         self._is_standing_in = False
@@ -283,7 +286,7 @@ class MainTasks:
         if not (successor.setup.has_skipped or has_other_main or as_successor.is_on_its_way()):
             return False
         return (
-            not (self._is_alone or (loop is not None and loop.status.is_computing)) and self._is_main_thread_of_worker()
+            not (self.is_alone or (loop is not None and loop.status.is_computing)) and self._is_main_thread_of_worker()
         )
 
     def _newest_view(self) -> View | None:
@@ -395,13 +398,9 @@ class MainTasks:
         """
         return SECTION.pack(membership.training_index, 0, self.meetings(membership).count)
 
-    @property
-    def is_alone(self) -> bool:
-        return self._is_alone
-
     def working_alone(self) -> AbstractContextManager[None]:
         """Let this worker act without the others in this context: it counts no barriers, and waits for nobody."""
-        return assigned(self, _is_alone=True)
+        return assigned(self, is_alone=True)
 
     def _loop(self) -> "Loop | None":
         """Return the loop of the present training; None outside of a training."""
@@ -417,7 +416,7 @@ class MainTasks:
 
         Returns None where the workers don't run through the same lines: in a batch, in a new worker, in another thread.
         """
-        if self._is_alone or not self._is_main_thread_of_worker():
+        if self.is_alone or not self._is_main_thread_of_worker():
             return None
         membership = interim_membership()
         loop = self._loop()

@@ -5,6 +5,7 @@ from collections.abc import Collection, Sequence
 import torch
 from torch import nn
 
+from elaswave.script.kept import clear_gradients
 from elaswave.state.numerics.sums import Sums
 
 RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
@@ -35,8 +36,7 @@ class RankGradients:
         """Move the gradients out of `.grad`, until `put_back`."""
         self.has_begun = True
         self._sums = {index: given.grad for index, given in enumerate(self._parameters) if given.grad is not None}
-        for parameter in self._parameters:
-            parameter.grad = None
+        clear_gradients(self._parameters)
 
     def show(self) -> None:
         """Give the script the gradients in `.grad`, if their rank has a further batch, until `take_back`."""

@@ -188,7 +188,7 @@ class RankSnapshots:
         """
         loop = self._loop
         workers = loop.workers
-        members = self._present_members
+        members = [loop.member.entered_epoch, len(workers.ids)]
         if members != self._members:
             self._members = members
             self._count = 0
@@ -213,23 +213,13 @@ class RankSnapshots:
     def commit(self) -> None:
         """Make the last exchange of variables the safe point, from which a replacement goes on.
 
-        This updates the copies of the neighbours' variables, and clears the logged results. Call it once all ranks have
-        come there and have left their values.
+        This updates the copies of the neighbours' variables, learns in which paths they differ from this rank's, and
+        clears the logged results. Call it once all ranks have come there and have left their values.
         """
         pending = self._pending
         self._pending = None
         if pending is None or not pending.rows:
             return
-        self._commit_variables(pending)
-        self._before_update = None
-        self.results = []
-        self._results_bytes = 0
-        self.norms = []
-        self.schedules.note()
-        self._name_too_large(self._own.committed.left_out)
-
-    def _commit_variables(self, pending: Pending) -> None:
-        """Apply an exchange to this rank's and the neighbours' variables, and learn in which paths they differ."""
         self.point = pending.point
         self._rows = pending.rows
         self._own.commit(pending.capture)
@@ -240,11 +230,17 @@ class RankSnapshots:
             samples, changes = parts_of(note)
             paths = set[str]().union(*map(held.apply, filter(None, parts_of(changes))))
             changed |= paths
-            self._compare(pending.capture, held, paths)
+            self.differing |= self._own.committed.differing(held, {*pending.capture.changes, *paths} - self.differing)
             if samples:
                 self.differing |= self._samples.differing(samples)
         self._samples.clear()
         self._forget_deleted(changed & self.differing)
+        self._before_update = None
+        self.results = []
+        self._results_bytes = 0
+        self.norms = []
+        self.schedules.note()
+        self._name_too_large(self._own.committed.left_out)
 
     def _forget_deleted(self, changed: Iterable[str]) -> None:
         """Note which of these differing paths no rank has any more, and forget the oldest such beyond a bound.
@@ -259,14 +255,6 @@ class RankSnapshots:
         while len(self._deleted_paths) > DELETED_PATHS_MAX:
             oldest, _ = self._deleted_paths.popitem(last=False)
             self.differing.discard(oldest)
-
-    def _compare(self, capture: Capture, held: RankValues, changed_there: set[str]) -> None:
-        """Record where this rank and a neighbour differ, among the paths that either has changed."""
-        self.differing |= self._own.committed.differing(held, {*capture.changes, *changed_there} - self.differing)
-
-    @property
-    def _present_members(self) -> list[int]:
-        return [self._loop.member.entered_epoch, len(self._loop.workers.ids)]
 
     def _name_too_large(self, paths: Collection[str]) -> None:
         """Warn once of those variables among the paths that outlast a step, and are too large to be copied."""
@@ -304,7 +292,7 @@ class RankSnapshots:
         """
         if self._samples.visit(place):
             capture = self.capture()
-            self._samples.add(place, self._present_values(capture), capture.paths)
+            self._samples.add(place, self.present_values(capture), capture.paths)
 
     # -- after a failure ---------------------------------------------------------------------------------------
 
@@ -360,14 +348,15 @@ class RankSnapshots:
             paths &= self.differing
         return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""
 
-    def _present_values(self, capture: Capture) -> RankValues:
-        """Return this rank's committed variables with the changes of a capture applied. This may wait for a device."""
+    def present_values(self, capture: Capture | None = None) -> RankValues:
+        """Return this rank's committed variables with the changes of a capture applied, by default of a new one.
+
+        This may wait for a device.
+        """
+        capture = capture or self.capture()
         with self._loop.replay.unrecorded():
             finish_reads(capture.pending_reads(), self._loop.member.mesh.read)
             return values_of(self._own.committed.encode(), capture.encode())
-
-    def present_values(self) -> RankValues:
-        return self._present_values(self.capture())
 
     def known_values(self, own_rank: int, wanted: Collection[int]) -> dict[int, torch.Tensor]:
         """Return the variables of the `wanted` ranks at the safe point, as far as this worker has them.
@@ -380,7 +369,7 @@ class RankSnapshots:
     def changed_paths(self) -> set[str]:
         """Return the paths of the variables that have other values than at the safe point."""
         capture = self.capture()
-        return self._present_values(capture).differing(self._own.committed, capture.paths)
+        return self.present_values(capture).differing(self._own.committed, capture.paths)
 
     def paths_unlike(self, values: RankValues, paths: Collection[str]) -> set[str]:
         """Return those of the paths whose present value on this rank differs from that in `values`."""
@@ -394,7 +383,7 @@ class RankSnapshots:
         own_row = {
             "held": {rank: as_tensor(self.held[rank].encode()) for rank in ranks if rank in self.held},
             "differing": sorted(self.differing),
-            "before_update": as_tensor(self._present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
+            "before_update": as_tensor(self.present_values(capture).encode()) if loop.workers.group.rank < 2 else None,
         }
         rows = states.all_gather(loop.workers.group, own_row)
         self.differing.update(path for row in rows for path in row["differing"])
@@ -411,7 +400,7 @@ class RankSnapshots:
             "before_update": rows[0]["before_update"],
             "shared": sorted(shared - self.differing),
             "is_shared_proven": bool(second),
-            "at_wait": as_tensor(self._present_values(now).encode()),
+            "at_wait": as_tensor(self.present_values(now).encode()),
             "results": self.results,
             "norms": self.norms,
             "schedules": self.schedules.noted(),
@@ -447,7 +436,7 @@ class RankSnapshots:
         is_step_ended = at_safe_point and self._is_beyond_step
         known = self._encoded_after_step() if is_step_ended else self._encoded()
         own_data = (
-            known[loop.ranks.own] if at_safe_point else self._present_values(self.capture(is_limited=False)).encode()
+            known[loop.ranks.own] if at_safe_point else self.present_values(self.capture(is_limited=False)).encode()
         )
         of_ranks = {rank: known[rank] for rank in missing if rank in known} | {loop.ranks.own: own_data}
         self.for_checkpoint = {}

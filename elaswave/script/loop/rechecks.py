@@ -4,11 +4,10 @@ A worker computes the batch of another one before its own, and the script sees n
 with the reports of the pass, so nothing of a step counts before they have been compared.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.device_copies import PendingRead
@@ -227,7 +226,11 @@ class Rechecks:
         self._by_sums = _CheckBySums.CONFIRMED
 
     def place_in_script(self) -> str:
-        return _place_in_script(self._loop.script.frames())
+        """Return `file:line` of the innermost frame that runs the user's code; empty if none does."""
+        for frame in self._loop.script.frames():
+            if is_of_script(frame.f_globals.get("__name__", "")):
+                return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
+        return ""
 
     def note_noise(self) -> None:
         """Stop the checks, as kernels are not deterministic and no worker repeats the bits of another.
@@ -440,11 +443,3 @@ def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> li
 def _joint_digests(team: Sequence[Mapping[str, Sequence[int]]], number: str) -> list[int]:
     """Return one digest for each computation of a batch, combined over the workers of a model-parallel group."""
     return [*map(combine, zip(*(of_partner[number] for of_partner in team), strict=True))]
-
-
-def _place_in_script(frames: Iterable[FrameType]) -> str:
-    """Return `file:line` of the first of these frames that runs the user's code; empty if none does."""
-    for frame in frames:
-        if is_of_script(frame.f_globals.get("__name__", "")):
-            return f"{Path(frame.f_code.co_filename).name}:{frame.f_lineno}"
-    return ""

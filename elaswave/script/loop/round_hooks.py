@@ -111,7 +111,7 @@ class RoundHooks:
             before = None
             if self.has_hooks:
                 loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
-                before = loop.script.snapshot_before_hooks()
+                before = loop.script.snapshot()
             with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
                 yield END_OF_ROUND
             if self.has_hooks:
@@ -152,7 +152,7 @@ class RoundHooks:
         generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
         with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
-            before = loop.script.snapshot_before_hooks() if self._last_round else None  # one round has no late batch
+            before = loop.script.snapshot() if self._last_round else None  # one round has no late batch
             yield
             timeline.amend_round(before)
         loop.buffers.adopt_changes()

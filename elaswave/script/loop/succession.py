@@ -21,6 +21,7 @@ from elaswave.errors import ConfigError, Differs, Fenced, PeerLost
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.launch.worker.node_client import NodeClient
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.handover import Answer, Handover, Point, Request, SuccessorRole
 
 if TYPE_CHECKING:
@@ -80,16 +81,14 @@ class Leader:
         if self._answered is not None and self._answered[0] == section:
             return self._answered[1]
         self._has_invited = False
-        self._is_busy = True  # the hooks of a state may ask for the main worker
         try:
-            with loop.replay.unrecorded():
-                self._state = self._state or (handover.write(_state_of(loop)), point)
-            name = handover.send(Request(*loop.replay.lend(has_ended=loop.member.has_finished), *self._state))
+            with assigned(self, _is_busy=True):  # the hooks of a state may ask for the main worker
+                with loop.replay.unrecorded():
+                    self._state = self._state or (handover.write(_state_of(loop)), point)
+                name = handover.send(Request(*loop.replay.lend(has_ended=loop.member.has_finished), *self._state))
         except (OSError, RuntimeError, ConfigError) as error:
             worker_log.warning(f"the state can't be written for the main worker's successor: {error}")
             return None
-        finally:
-            self._is_busy = False
         if (answer := self._wait(loop, handover, name)) is not None:
             self._answered = section, answer
             if answer.has_ended:

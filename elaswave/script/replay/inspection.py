@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from elaswave.base import omissions
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
-from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.replay import budget
 from elaswave.script.replay.budget import Budget
@@ -82,6 +81,7 @@ class Inspector:
 
     Attributes:
         causes: the paths for which steps can't be skipped, with the number of these steps.
+        framework_structure: returns the part of a framework's state which only a replay can make.
     """
 
     def __init__(self, loop: "Loop") -> None:
@@ -90,7 +90,7 @@ class Inspector:
         self._is_on = loop.member.config.elasticity.script_state is ScriptState.SHARE
         self._may_be_replayed = loop.member.client.fileno() is not None  # without a launcher, only from a checkpoint
         self._budget: Budget | None = None
-        self._framework_structure: Callable[[], Structure] = dict
+        self.framework_structure: Callable[[], Structure] = dict
         self._wrappers: dict[stack.CallSite, list[type]] = {}
         self._last: Inspection | None = None
         self._only_here = Findings([], set())  # changes of the last inspection that not all workers have found
@@ -101,14 +101,6 @@ class Inspector:
         self.causes = Counter[str]()
         if self._is_on:
             new_code.start_counting()  # before the replay, whose code isn't new afterwards
-
-    def follow_framework(self, structure: Callable[[], Structure] = dict) -> None:
-        """Take a function that returns the part of a framework's state which only a replay can make."""
-        self._framework_structure = structure
-
-    @property
-    def _is_of_framework(self) -> bool:
-        return self._loop.kind.driver is Driver.FRAMEWORK
 
     def note_entry(self) -> None:
         """Count that the script begins to iterate over the steps.
@@ -288,7 +280,7 @@ class Inspector:
         loop = self._loop
         with loop.replay.unrecorded():
             present = loop.script.small_values(VALUE_MAX)
-            structure = structure_of(present, loop.kept.modules, has_framework=self._is_of_framework)
+            structure = structure_of(present, loop.kept.modules, has_framework=self._loop.kind.is_of_framework)
             of_loop, positions = self._inspect_loop(present)
         structure |= self._structure_of_job() | of_loop
         digests = {path: value.digest for path, value in present.by_path.items()}
@@ -322,8 +314,8 @@ class Inspector:
 
         Around a call of `next`, any loop of any running function may advance.
         """
-        if self._is_of_framework:
-            return self._framework_structure(), []
+        if self._loop.kind.is_of_framework:
+            return self.framework_structure(), []
         if stack.is_plain_for(place := stack.asking_place()):
             return self._structure_of_for(place), []
         if (stacks := stack.read_stacks()) is None:
@@ -346,7 +338,7 @@ class Inspector:
 
         Call it while the script asks for a step.
         """
-        if self._is_of_framework or self._loop.script.is_explicit:
+        if self._loop.kind.is_of_framework or self._loop.script.is_explicit:
             return False
         if not self._is_on:
             return True
@@ -388,7 +380,7 @@ class Inspector:
         loop.move_to(skipped.step, next_batch=(epoch, number))
         present = loop.script.small_values(VALUE_MAX)
         loop.script.changes.take_skipped(present, skipped.paths, skipped.values, loop.member.device)
-        if self._is_of_framework:
+        if self._loop.kind.is_of_framework:
             return
         place = stack.asking_place()
         if skipped.positions or not stack.is_plain_for(place):

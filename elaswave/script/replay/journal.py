@@ -38,7 +38,7 @@ class Skip(NamedTuple):
 
     @classmethod
     def of(cls, first: int, stop: int, content: Any) -> "Skip":
-        return cls(first, stop, _compress([_as_json(content)]))
+        return cls(first, stop, _compress([_ENCODER.encode(content).encode()]))
 
     @property
     def content(self) -> Any:
@@ -226,10 +226,6 @@ def excerpt_of_lines(lines: torch.Tensor) -> Excerpt:
     """Return the excerpt for the journal of an older checkpoint, which has nothing but the gzip file."""
     count = gzip.decompress(lines.numpy().tobytes()).count(b"\n")
     return without_skips({"count": count, "lines": lines, "blocks": [(0, count, len(lines))]})
-
-
-def _as_json(value: Any) -> bytes:
-    return _ENCODER.encode(value).encode()
 
 
 def _compress(lines: Sequence[bytes]) -> bytes:

@@ -49,23 +49,20 @@ class Numbers:
 
     Attributes:
         is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
+        noted: by call site, the numbers since the last `take_noted`.
     """
 
     def __init__(self) -> None:
         self.is_active = False
-        self._noted: dict[str, list[Any]] = {}
+        self.noted: dict[str, list[Any]] = {}
         self._elements_left = ELEMENTS_MAX
         self._given: dict[str, deque[Any]] | None = None
         self._thread = threading.main_thread().ident
 
-    @property
-    def noted(self) -> Noted:
-        return self._noted
-
     def take_noted(self) -> Noted:
         """Return the numbers that were noted since the last call, and start a new list."""
-        noted = self._noted
-        self._noted = {}
+        noted = self.noted
+        self.noted = {}
         self._elements_left = ELEMENTS_MAX
         return noted
 
@@ -91,7 +88,7 @@ class Numbers:
             value = compute()
             if type(value) is not complex and tensor.numel() <= self._elements_left:
                 self._elements_left -= max(1, tensor.numel())
-                self._noted.setdefault(call_site_of(caller), []).append(_encoded(value))
+                self.noted.setdefault(call_site_of(caller), []).append(_encoded(value))
             return value
         finally:
             self.is_active = True

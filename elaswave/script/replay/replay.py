@@ -97,6 +97,7 @@ class Replay:
     """One process's side of the journal; it outlasts the trainings of its script.
 
     Attributes:
+        is_recorded: the journal records the steps, which `elasticity.script_state` can switch off.
         is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
         has_replayed: this process has repeated code that had its effects elsewhere, and has not ended that replay.
             It may have the state meanwhile, as in a resumed run.
@@ -118,7 +119,7 @@ class Replay:
         self.shortcuts = Shortcuts()
         self.once_samples = dict[str, list[Any]]()
         self._setting = setting
-        self._is_off = setting.is_off
+        self.is_recorded = not setting.is_off
         self.is_skipping = False
         self.has_replayed = False
         self.was_resumed = False
@@ -151,7 +152,7 @@ class Replay:
         self.was_resumed = False
         self.is_resuming = False
         self.has_inherited = False
-        numbers.activate(None if self._is_off else self.numbers)
+        numbers.activate(self.numbers if self.is_recorded else None)
         if is_later and workers.has_state:
             self._end_line()
             self.record(ReplayKind.TRAINING)
@@ -179,7 +180,7 @@ class Replay:
     @property
     def is_following(self) -> bool:
         """Whether `take` returns what the other workers were told at this place of the script."""
-        return self.is_on and not self.is_skipping and not self._is_off
+        return self.is_on and not self.is_skipping and self.is_recorded
 
     @property
     def is_live(self) -> bool:
@@ -245,7 +246,7 @@ class Replay:
 
         `is_stored`: a resumed run can go on behind this event.
         """
-        if self._is_unrecorded or (self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
+        if self._is_unrecorded or (not self.is_recorded and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
             return
         if kind is ReplayKind.STEP:
             self._new_events = []  # of a step that was given up
@@ -351,7 +352,7 @@ class Replay:
 
     def lacks_sample(self, key: str) -> bool:
         """Return whether the journal still needs a sample of what `step.once` returns for `key`."""
-        return not self._is_off and key not in self.once_samples
+        return self.is_recorded and key not in self.once_samples
 
     def expect(self, kind: ReplayKind) -> bool:
         """Return whether the next event is of this kind; false if the others were told nothing here.
@@ -359,7 +360,7 @@ class Replay:
         Raises Differs if their script has done something else, unless it was that of an earlier run.
         """
         self.pause()
-        if self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP):
+        if not self.is_recorded and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP):
             return False
         while (event := self.peek()) is not None and event.kind != kind:
             if self.journal.position > self._lenient_until:
@@ -400,11 +401,6 @@ class Replay:
         self.has_inherited |= is_resuming
         self._choose_mode()
         self.journal.extend(first_line, excerpt)
-
-    @property
-    def is_recorded(self) -> bool:
-        """Whether the journal records the steps, which `elasticity.script_state` can switch off."""
-        return not self._is_off
 
     @property
     def place(self) -> tuple[int, int]:
@@ -480,7 +476,7 @@ class Replay:
 
         `skip_to_here` returns a skip for the steps since the last inspection, if a replay can leave them out.
         """
-        if self._is_off or self._stored_until == self._first_line:
+        if not self.is_recorded or self._stored_until == self._first_line:
             return {"journal": None}
         last_skip = skip_to_here() if self._stored_until == self.journal.position else None
         excerpt = self.journal.excerpt(self._first_line, self._stored_until, last_skip)
@@ -496,7 +492,7 @@ class Replay:
         self.is_resuming = True
         self._choose_mode()
         lines = checkpoint["journal"]
-        if lines is None or self._is_off or self.mode is Mode.NONE:
+        if lines is None or not self.is_recorded or self.mode is Mode.NONE:
             return
         index = checkpoint["journal_index"]
         excerpt = journal.excerpt_of_lines(lines) if index is None else {**index, "lines": lines}

@@ -17,7 +17,8 @@ from elaswave.errors import ConfigError
 from elaswave.launch.worker import arrival
 from elaswave.run.event_fields import Replayed
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
-from elaswave.script.kept import is_sharded
+from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.kept import clear_gradients, is_sharded
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.replay import modes, shortcuts
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
 
-NO_BATCH = object()
 GROWTH = 8  # the most that gradients, their sums and an optimizer usually add, as a multiple of the trained weights
 
 
@@ -82,8 +82,7 @@ class ReplayedSteps:
             else:
                 yield from self._offer(*replay.take(ReplayKind.STEP))
         self._batch = NO_BATCH
-        for parameter in loop.kept.parameters() if replay.has_replayed else ():
-            parameter.grad = None
+        clear_gradients(loop.kept.parameters() if replay.has_replayed else ())
         return True
 
     def _skip(self, skipped: SkippedSteps, last_done: int, *, has_replayed_step: bool) -> None:
@@ -219,8 +218,7 @@ class ReplayedSteps:
         step.passes += 1
         step.whole = False
         replay.numbers.is_active = False
-        for parameter in loop.kept.parameters():
-            parameter.grad = None
+        clear_gradients(loop.kept.parameters())
         is_of_framework = is_of_product(caller.f_globals.get("__name__"))
         is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
         computes = is_needed or self._batch is NO_BATCH

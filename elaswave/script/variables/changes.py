@@ -204,7 +204,7 @@ class Changes:
                 change = change._replace(is_sent=False, value=None)
                 size = 0
             bytes_left -= size
-            changes.append(tuple(change._replace(value=state_copies.copy_state(change.value, _compact))))
+            changes.append(tuple(change._replace(value=state_copies.copy_state(change.value, copy_on_host))))
         return changes
 
     def restore(
@@ -379,7 +379,7 @@ def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bo
     return changes
 
 
-def _compact(tensor: torch.Tensor) -> torch.Tensor:
+def copy_on_host(tensor: torch.Tensor) -> torch.Tensor:
     """Return a copy of a tensor on the host; with a view, such as a batch, torch would store the whole data set."""
     return tensor.detach().to("cpu", copy=True)
 

@@ -43,6 +43,7 @@ class Script:
         loader: the loader of the present loop.
         is_batchwise: the script is in a loop that gets a step's batches one by one, from a prepared loader.
         shown_rows: numbers of the rows of which the script has seen a batch in this step.
+        undo_of_step: the snapshot from the start of a step that is offered again if a member fails in it.
         moved_iterators: by id, the paths of iterators that such a script has advanced in code that was put back.
     """
 
@@ -73,7 +74,7 @@ class Script:
         self._before_pass: Undo | None = None
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
-        self._before_step: Undo | None = None
+        self.undo_of_step: Undo | None = None
         self._after_step: Undo | None = None  # see `note_forward`
         self._iterators = list[Any]()
         self._positions = dict[int, Any]()  # where the script's iterators stood after the last step, by id
@@ -147,7 +148,7 @@ class Script:
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
-    def _snapshot(self, *, is_of_step: bool = False) -> Undo | None:
+    def snapshot(self, *, is_of_step: bool = False) -> Undo | None:
         """Return a snapshot of the script's variables, to undo code that runs twice; None if their state is off.
 
         Objects of libraries with a `state_dict()`, such as schedulers, are left out between batches that a script gets
@@ -204,11 +205,7 @@ class Script:
 
     def snapshot_before_pass(self) -> None:
         """Take a snapshot of the variables before a pass over a step's batches, for `undo_pass`."""
-        self._before_pass = self._snapshot()
-
-    def snapshot_before_hooks(self) -> Undo | None:
-        """Return a snapshot of the variables before the hooks between two batches; None if their state is off."""
-        return self._snapshot()
+        self._before_pass = self.snapshot()
 
     def undo_pass(self, row_size: int) -> None:
         """Undo a pass whose batches have got wrong values, so that the script sees those of the next pass instead.
@@ -239,9 +236,9 @@ class Script:
         `end_iteration`.
         """
         if is_first_batch and self.is_batchwise:
-            self._before_iteration = self._snapshot()
+            self._before_iteration = self.snapshot()
         else:
-            self._before_batch = self._snapshot()
+            self._before_batch = self.snapshot()
 
     def end_iteration(self) -> None:
         """Put back this iteration's snapshot, if any, when a script that gets batches one by one asks for the next."""
@@ -267,7 +264,7 @@ class Script:
         of_batch = [(part, before, after) for part, before, after in of_batch if part.holds(after)]
         for part, before, _ in of_batch:
             part.write(before)
-        self._before_batch = self._snapshot()
+        self._before_batch = self.snapshot()
         for part, _, after in of_batch:
             part.write(after)
 
@@ -286,15 +283,15 @@ class Script:
 
     def snapshot_before_step(self) -> None:
         """Take a snapshot of the variables before a step that is offered again if a member fails in it."""
-        self._before_step = self._snapshot(is_of_step=True)
+        self.undo_of_step = self.snapshot(is_of_step=True)
 
     def end_step(self, *, is_offered_again: bool) -> None:
         """Drop a step's snapshot when its code has run; if the step is offered again, first put its changes back.
 
         Warns of changes that can't be put back.
         """
-        undo = self._before_step
-        self._before_step = None
+        undo = self.undo_of_step
+        self.undo_of_step = None
         if is_offered_again and undo is not None:
             self._put_back(undo)
             if paths := undo.too_large():
@@ -304,14 +301,10 @@ class Script:
             if paths := undo.changed_library_objects():
                 worker_log.warning(NOT_PUT_BACK.format(paths=format_paths(paths)))
 
-    @property
-    def undo_of_step(self) -> Undo | None:
-        return self._before_step
-
     def find_iterators(self) -> None:
         """Collect the script's iterators from the snapshot of the present step, for `can_repeat_steps`."""
-        if self._before_step is not None and self._can_repeat_steps:
-            self._iterators = [iterator for _, iterator in self._before_step.iterators()]
+        if self.undo_of_step is not None and self._can_repeat_steps:
+            self._iterators = [iterator for _, iterator in self.undo_of_step.iterators()]
 
     def can_repeat_steps(self) -> bool:
         """Return whether the script's steps can be undone and repeated. Call it behind a step.
@@ -324,7 +317,7 @@ class Script:
         self._positions = positions
         self._iterators = []
         has_moved = any(before.get(key, position) != position for key, position in positions.items())
-        if has_moved or (self._before_step is not None and self._before_step.too_large()):
+        if has_moved or (self.undo_of_step is not None and self.undo_of_step.too_large()):
             self._can_repeat_steps = False
         return self._can_repeat_steps and positions.keys() <= before.keys()
 
@@ -334,18 +327,18 @@ class Script:
         `go_forward` sets them afterwards. `is_in_next_step`: the script has gone on to the following step. Only a
         worker that has run the step keeps them.
         """
-        if self._before_step is None:
-            self._after_step = self._snapshot(is_of_step=True) if is_in_next_step else None
+        if self.undo_of_step is None:
+            self._after_step = self.snapshot(is_of_step=True) if is_in_next_step else None
         else:
-            self._after_step = self._before_step if is_in_next_step else self._snapshot(is_of_step=True)
+            self._after_step = self.undo_of_step if is_in_next_step else self.snapshot(is_of_step=True)
 
     def go_back(self, undo: Undo | None) -> None:
         """Put the variables back to `undo`, the snapshot from the start of an earlier step that is to be repeated.
 
         Within a step, that happens only when the step's code has run.
         """
-        if self._before_step is not None:
-            self._before_step = undo
+        if self.undo_of_step is not None:
+            self.undo_of_step = undo
         elif undo is not None:
             self._put_back(undo)
 
@@ -361,7 +354,7 @@ class Script:
 
         This also works if an error has left the script's functions.
         """
-        self._left_roots = self._before_step.roots if self._before_step else None
+        self._left_roots = self.undo_of_step.roots if self.undo_of_step else None
         self.end_step(is_offered_again=True)
 
     # -- new workers and resumed runs ----------------------------------------------------------------------------

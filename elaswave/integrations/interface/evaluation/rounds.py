@@ -53,6 +53,8 @@ class Rounds:
     Attributes:
         ranks: the number of ranks that get different batches. A model-parallel group counts as one here, but not in
             collectives and results.
+        seed: the seed of this evaluation. Outside of a training it is drawn at random, so it tells whether the
+            generators of two workers are alike.
     """
 
     def __init__(self, job: Job | None, as_sent: Callable[[Any], Any] = lambda value: value) -> None:
@@ -65,29 +67,21 @@ class Rounds:
         self._number = -1  # of the present round, from 0
         self._present: Attempt | None = None
         if loop is None:
-            self._seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
+            self.seed = int(torch.empty((), dtype=torch.int64).random_())  # as a loader draws it
         else:
             loop.status.num_evaluations += 1
-            self._seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations)
-            loop.seed_generators(self._seed, DATA)  # a stream or sampler must draw the same on all workers
+            self.seed = rng.key_of(loop.cursor.seed, loop.member.step, EVALUATION, loop.status.num_evaluations)
+            loop.seed_generators(self.seed, DATA)  # a stream or sampler must draw the same on all workers
 
     @contextmanager
     def shared_outside(self, *, data: Any = None, model: torch.nn.Module | None = None) -> Iterator[None]:
         """Let the workers share the rounds in this context, before or after a training; see `OutsideRanks.meet`."""
         if self._loop is None:
-            self._seed = self._outside.meet(self._seed, data, model)
+            self.seed = self._outside.meet(self.seed, data, model)
         yield
         self._outside.leave()
 
     # -- data --------------------------------------------------------------------------------------------------
-
-    @property
-    def seed(self) -> int:
-        """The seed of this evaluation.
-
-        Outside of a training it is drawn at random, so it tells whether the generators of two workers are alike.
-        """
-        return self._seed
 
     @property
     def are_shared(self) -> bool:
@@ -121,7 +115,7 @@ class Rounds:
                 return batches.get((0, number))
 
         as_rank = partial(loading_as_rank, group_size=self._partners)
-        with closing(Batches(loader, self._seed, upcoming, as_rank=as_rank)) as batches:
+        with closing(Batches(loader, self.seed, upcoming, as_rank=as_rank)) as batches:
             yield load
 
     # -- a round -----------------------------------------------------------------------------------------------
@@ -196,7 +190,7 @@ class Rounds:
     @contextmanager
     def _as_rank(self, rank: int, gather: Callable[[str, Any], list[Any]]) -> Iterator[None]:
         """Act as a rank in this context: with its random seed, and with `gather` serving its collectives."""
-        position = self._seed, EVALUATION, self._number, rank
+        position = self.seed, EVALUATION, self._number, rank
         imitated = ImitatedRank(self._in_world(rank), lambda name, value: gather(name, self._as_sent(value)))
         place = world.as_rank(imitated) if self._world_size > 1 else world.alone()
         if self._loop is None:

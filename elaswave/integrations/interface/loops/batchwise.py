@@ -26,6 +26,7 @@ from elaswave.job import Job, loop_of
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.data.streams import NO_BATCH
+from elaswave.script.kept import clear_gradients
 from elaswave.script.legacy import corrections
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.kind import Driver, LoopKind
@@ -459,8 +460,7 @@ class BatchwiseTraining:
         self.is_step_complete = self._next_batch is NO_BATCH and not self._is_skipped
         loop = loop_of(self.job)
         if self._is_skipped:
-            for parameter in loop.kept.parameters():
-                parameter.grad = None
+            clear_gradients(loop.kept.parameters())
             loop.script.snapshot_before_batch(is_first_batch=True)  # the rest of the loop's body leaves no trace
         if self._next_batch is NO_BATCH:
             self._is_behind_batches = True
@@ -493,8 +493,7 @@ class BatchwiseTraining:
             remedy = "begin that loop after model.train(), and outside of no_grad()"
             raise NotElastic(self._backward_name, "not in a training loop", reason, remedy)
         if self._step is None:  # the others have finished this loop
-            for parameter in loop_of(self.job).kept.parameters():
-                parameter.grad = None
+            clear_gradients(loop_of(self.job).kept.parameters())
             return
         self._step.log(loss=loss)
         if not self._awaits_backward:

@@ -179,8 +179,14 @@ class ScriptLoop:
 
     @property
     def is_breaking(self) -> bool:
-        """Whether the script is leaving the loop by `break` or `return`. Ask while the generator is being closed."""
-        return _is_breaking(self._frame)
+        """Whether the script is leaving the loop by `break` or `return`, and not because a `zip` or the like ended.
+
+        Ask while the generator is being closed.
+        """
+        return (
+            is_left_by_choice(self._frame)
+            and dis.opname[self._frame.f_code.co_code[self._frame.f_lasti - 2]] != "END_FOR"
+        )
 
     @property
     def is_over(self) -> bool:
@@ -194,7 +200,7 @@ class ScriptLoop:
 
     def on_generator_close(self) -> bool:
         """Note that the generator is being closed, and return whether the script will enter the loop again."""
-        self._must_reenter = self._tracers is not None and (self._must_reenter or _is_breaking(self._frame))
+        self._must_reenter = self._tracers is not None and (self._must_reenter or self.is_breaking)
         if not self._must_reenter:
             self.release_trap()
         return self._must_reenter
@@ -244,11 +250,6 @@ def _span_of(instruction: dis.Instruction) -> tuple[tuple[Any, Any], tuple[Any, 
         return None
     line, end_line, column, end_column = instruction.positions
     return (line, column), (end_line, end_column)
-
-
-def _is_breaking(frame: FrameType) -> bool:
-    """Return whether the script leaves a loop by `break` or `return`, and not because a `zip` or the like ended."""
-    return is_left_by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
 
 
 @cache
