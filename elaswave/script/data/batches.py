@@ -139,7 +139,7 @@ class Batches:
         is_stream = isinstance(loader.dataset, IterableDataset)
         if not is_stream and loader.batch_sampler is None:
             raise NotElastic("loader", "batch_size=None", "a step is divided into batches", "give batch_size")
-        self._loader = loader
+        self.loader = loader
         self._seed = seed
         self._upcoming = upcoming
         self._reordered = reordered
@@ -164,13 +164,9 @@ class Batches:
         if self.size(0) == 0:
             raise no_batches_error(loader.dataset)
 
-    @property
-    def loader(self) -> DataLoader:
-        return self._loader
-
     def _open_stream(self) -> Any:
         """Return the reader for iterable data: one that reads in lanes if possible, or else one that reads all."""
-        loader = self._loader
+        loader = self.loader
         if isinstance(loader.dataset, streams.Stream):  # of an integration, which knows how its data is split
             return loader.dataset
         per_step = self._per_step
@@ -187,14 +183,14 @@ class Batches:
     def _reader_by_ranks(self, epoch: int) -> InterleavedLoader | None:
         """Return a reader in which the ranks take turns with the batches of their own streams, if they have such."""
         streams = self._streams_of_ranks(epoch)
-        return InterleavedLoader(self._loader, self._seed, streams, self._stream_as_rank) if streams else None
+        return InterleavedLoader(self.loader, self._seed, streams, self._stream_as_rank) if streams else None
 
     def begin_epoch(self, epoch: int) -> None:
         """Call the `set_epoch` of a data set with indices, once for an epoch, if it is to be called.
 
         Do this before an epoch's size or batches are asked for, but after `identity`, which is of any epoch.
         """
-        dataset: Any = self._loader.dataset
+        dataset: Any = self.loader.dataset
         if self.stream or epoch == self._begun_epoch or (number := self._number_for_dataset(epoch)) is None:
             return
         self._begun_epoch = epoch
@@ -207,13 +203,13 @@ class Batches:
 
     def _begin_pass(self, passes: int) -> None:
         """Call the `set_epoch` of iterable data before its pass with this number, if it is to be called."""
-        stream: Any = self._loader.dataset
+        stream: Any = self.loader.dataset
         if (number := self._number_for_dataset(passes)) is not None:
             stream.set_epoch(number)
 
     def _number_for_dataset(self, epoch: int) -> int | None:
         """Return the argument for the data set's `set_epoch` in an epoch; None if no call is to be made."""
-        return self._dataset_epoch(epoch) if hasattr(self._loader.dataset, "set_epoch") else None
+        return self._dataset_epoch(epoch) if hasattr(self.loader.dataset, "set_epoch") else None
 
     def reseed(self, seed: int) -> None:
         """Switch to another seed, and drop the order, the loader's processes and the stream reader of the old one."""
@@ -231,7 +227,7 @@ class Batches:
         """
         if self.stream:
             return None
-        loader = self._loader
+        loader = self.loader
         is_of_torch = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
         tells_size = is_of_torch or is_plain(loader.batch_sampler)
         is_drawn = self._order is not None and self._order.epoch == epoch
@@ -248,8 +244,8 @@ class Batches:
     def identity(self) -> str:
         """Return a digest by which workers notice different data; for iterable data, only the name of its class."""
         if self.stream:
-            return f"{type(self._loader.dataset).__name__} (iterable)"
-        size = len(cast(Sized, self._loader.dataset))
+            return f"{type(self.loader.dataset).__name__} (iterable)"
+        size = len(cast(Sized, self.loader.dataset))
         first, last = self._own_first_order().first_and_last()
         digest = hashlib.sha256(f"{size} {first} {last}".encode())
         for leaf in self._probed_leaves():
@@ -267,8 +263,8 @@ class Batches:
 
     def _probed_leaves(self) -> Iterator[Any]:
         """Yield the parts of a few evenly spaced samples, from which the digests that identify the data are made."""
-        data = SeededBatches(self._loader, self._seed)
-        size = len(cast(Sized, self._loader.dataset))
+        data = SeededBatches(self.loader, self._seed)
+        size = len(cast(Sized, self.loader.dataset))
         for number in sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)}):
             yield from tree_leaves(data.probe(number))
 
@@ -281,7 +277,7 @@ class Batches:
         Checkpoints of all releases know the data by this order.
         """
         if self._reordered(0) is not None or (self._order is not None and self._order.epoch != 0):
-            return Order.drawn(self._loader, self._seed, 0)
+            return Order.drawn(self.loader, self._seed, 0)
         return self._order_of(0)
 
     def shuffle_ahead(self, epoch: int) -> None:
@@ -289,26 +285,26 @@ class Batches:
 
         Such a permutation takes seconds, and is remembered.
         """
-        batch_sampler: Any = self._loader.batch_sampler
+        batch_sampler: Any = self.loader.batch_sampler
         if is_plain(batch_sampler) and len(batch_sampler.sampler) >= LARGE_SAMPLES:
-            Order.drawn(self._loader, self._seed, 0).first_and_last()  # for `identity`
-            Order.drawn(self._loader, self._seed, epoch).get(0)
+            Order.drawn(self.loader, self._seed, 0).first_and_last()  # for `identity`
+            Order.drawn(self.loader, self._seed, epoch).get(0)
 
     def get(self, position: BatchPosition) -> Any:
         if self.stream:
             with self._stream_as_rank(0):
                 return self.stream.get(position)
         if self._prefetcher is None:
-            data = SeededBatches(self._loader, self._seed, self._as_rank)
+            data = SeededBatches(self.loader, self._seed, self._as_rank)
             self._prefetcher = Prefetcher(
-                self._loader, data, self._upcoming_in_order, self._request_for, self._needs_new_processes
+                self.loader, data, self._upcoming_in_order, self._request_for, self._needs_new_processes
             )
         return self._prefetcher.get(position)
 
     def get_without_processes(self, position: BatchPosition) -> Any:
         """Return one batch, without leaving processes of the loader behind."""
         if not self.stream:
-            return SeededBatches(self._loader, self._seed, self._as_rank).__getitems__(self._request_for(position))
+            return SeededBatches(self.loader, self._seed, self._as_rank).__getitems__(self._request_for(position))
         batch = self.get(position)
         self.stream.close()
         return batch
@@ -324,7 +320,7 @@ class Batches:
         with self._stream_as_rank(0):
             num_left = self.stream.num_left(position, limit)
         if not num_left and not position[1]:  # not even a first batch
-            raise no_batches_error(self._loader.dataset)
+            raise no_batches_error(self.loader.dataset)
         return num_left
 
     def stored_order(self) -> Any:
@@ -332,8 +328,8 @@ class Batches:
 
         The script may have changed its sampler since the order was drawn.
         """
-        is_of_torch = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
-        if self._order is None or (is_of_torch and type(self._loader.batch_sampler) is BatchSampler):
+        is_of_torch = type(self.loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
+        if self._order is None or (is_of_torch and type(self.loader.batch_sampler) is BatchSampler):
             return None
         return self._order.stored()
 
@@ -356,7 +352,7 @@ class Batches:
             self.stream.close()  # the run may have the order of an earlier release
         if not self.stream or bookmarks is None:
             return
-        if isinstance(self._loader.dataset, streams.Stream):  # of an integration
+        if isinstance(self.loader.dataset, streams.Stream):  # of an integration
             self.stream.resume(state.get("stream", self.stream.bookmarks))
             return
         had_lanes = isinstance(bookmarks, Mapping)
@@ -371,7 +367,7 @@ class Batches:
         if self._order is None or self._order.epoch != epoch:
             reordered = self._reordered(epoch)
             self._has_stored_order = False
-            loader = self._loader if reordered is None else reordered
+            loader = self.loader if reordered is None else reordered
             self._order = Order.drawn(loader, self._seed, epoch, is_of_rank=self._is_of_rank)
         return self._order
 
@@ -396,7 +392,7 @@ class Batches:
 
         Persistent ones must only in a new epoch, if the script has perhaps changed what they have a copy of.
         """
-        loader = self._loader
+        loader = self.loader
         is_new = position[0] != self._loaded_epoch
         self._loaded_epoch = position[0]
         if not loader.persistent_workers or not is_new:

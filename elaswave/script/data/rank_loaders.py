@@ -264,7 +264,7 @@ class RankBatches(Batches):
     """The batches of a loader over `RankData`."""
 
     def _open_stream(self) -> InterleavedRanks:
-        data: Any = self._loader.dataset
+        data: Any = self.loader.dataset
         return InterleavedRanks(data, self._seed, self._upcoming, self._per_step)
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
@@ -272,7 +272,7 @@ class RankBatches(Batches):
 
     def identity(self) -> str:
         """Return the digest of rank 0's first batch. It differs between workers if the script has stored its rank."""
-        data: Any = self._loader.dataset
+        data: Any = self.loader.dataset
         return data.digest
 
     def digest_of_beginning(self, epoch: int) -> str:

@@ -34,7 +34,7 @@ class Hints:
         self._kept = kept
         self._script = script
         self._status = status
-        self._notices = Notices()
+        self.notices = Notices()  # of this worker; also for topics that the main one may not come across
         self._is_for_script = True
 
     def begin_loop(self) -> None:
@@ -45,7 +45,7 @@ class Hints:
 
     def is_due(self, topic: str) -> bool:
         """Return whether `tell` would warn of this topic, so that a caller can skip a costly check otherwise."""
-        return self._is_for_script and self._notices.is_due(topic) and bool(self._status.is_main)
+        return self._is_for_script and self.notices.is_due(topic) and bool(self._status.is_main)
 
     def tell(self, topic: str, text: str) -> None:
         """Warn once of a topic, if the script calls `job.steps` itself."""
@@ -55,11 +55,7 @@ class Hints:
     def tell_any_script(self, topic: str, text: str) -> None:
         """Warn once of a topic, also if a framework runs the script's loop."""
         if self._status.is_main:
-            self.tell_here(topic, text)
-
-    def tell_here(self, topic: str, text: str) -> None:
-        """Warn once of a topic on this worker, as the main one may not come across it."""
-        self._notices.tell(topic, text)
+            self.notices.tell(topic, text)
 
     def tell_of_counters(self, paths: Sequence[str]) -> None:
         """Warn that these values of the script change with every batch that it computes, as a sum of losses does."""

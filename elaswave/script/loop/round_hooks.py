@@ -169,7 +169,7 @@ class RoundHooks:
             yield
         if own_round < timeline.round and timeline.unrecorded:
             paths = format_paths(sorted(timeline.unrecorded))
-            self._loop.hints.tell_here("late batch", SEES_LATER_VALUES.format(paths=paths))
+            self._loop.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
 
     @torch.no_grad()
     def add_gradients(self) -> None:

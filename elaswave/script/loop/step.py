@@ -12,6 +12,7 @@ from elaswave.launch.worker import successor
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.links.reports import concatenation
 from elaswave.run.events import StepPart
+from elaswave.script.assigned import assigned
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES
 from elaswave.script.loop.pass_state import PassState
@@ -444,12 +445,9 @@ class Step(SharedBatches):
         """
         loop = self._loop
         watcher = loop.gradients.record_flow(loop.rechecks.place_in_script) or self._guard_of_first_batch()
-        loop.gradients.is_first_of_two = True
         self._begin_batch()  # or it would log into the results of the batch before
-        try:
+        with assigned(loop.gradients, is_first_of_two=True):
             yield from self._hand_out(number, batch, watcher)
-        finally:
-            loop.gradients.is_first_of_two = False
         loop.gradients.remember_first_computation()
         loop.buffers.end_batch(None)
 

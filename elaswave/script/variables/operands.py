@@ -120,7 +120,9 @@ def _waiting_instructions(code: CodeType) -> Mapping[int, Waiting]:
         elif instruction.opname == "SEND":
             waiting[offset] = Waiting(offset, False, depths[offset] - 1)
         elif instruction.opname in _CALLS:
-            waiting[offset] = Waiting(offset, True, depths[offset] + _effect_of(instruction, jump=False) - 1)
+            waiting[offset] = Waiting(
+                offset, True, depths[offset] + dis.stack_effect(instruction.opcode, instruction.arg, jump=False) - 1
+            )
             if instructions[index - 1].opname == "PRECALL":  # Python 3.11 may call in either of the two
                 waiting[instructions[index - 1].offset] = waiting[offset]
     return waiting
@@ -150,10 +152,6 @@ def _successors(instructions: list[dis.Instruction], index: int) -> Iterator[tup
     """Yield the offset of each instruction that may follow this one, and by how much the stack has grown there."""
     instruction = instructions[index]
     if instruction.opcode in _JUMPS and instruction.opname != "END_ASYNC_FOR":  # whose target is only for debuggers
-        yield instruction.argval, _effect_of(instruction, jump=True)
+        yield instruction.argval, dis.stack_effect(instruction.opcode, instruction.arg, jump=True)
     if not instruction.opname.startswith(_LAST_OF_BLOCK) and index + 1 < len(instructions):
-        yield instructions[index + 1].offset, _effect_of(instruction, jump=False)
-
-
-def _effect_of(instruction: dis.Instruction, *, jump: bool) -> int:
-    return dis.stack_effect(instruction.opcode, instruction.arg, jump=jump)
+        yield instructions[index + 1].offset, dis.stack_effect(instruction.opcode, instruction.arg, jump=False)

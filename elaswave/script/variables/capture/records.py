@@ -328,17 +328,12 @@ class RankValues:
 
     def __init__(self) -> None:
         self.records: dict[str, Record] = {}
-        self._left_out: Collection[str] = ()
+        self.left_out: Collection[str] = ()  # the paths of the values that have changed, but are too large
         self.size = 0
 
     @property
     def paths(self) -> Collection[str]:
         return self.records.keys()
-
-    @property
-    def left_out(self) -> Collection[str]:
-        """The paths of the values that have changed, but are too large."""
-        return self._left_out
 
     def apply(self, data: bytes) -> set[str]:
         """Take what `Capture.encode` or `RankValues.encode` has returned; a refused message changes nothing.
@@ -371,7 +366,7 @@ class RankValues:
                 record = records[path] = Record()
             record.apply(change)
             self.size += record.size
-        self._left_out = left_out
+        self.left_out = left_out
 
     def encode(self) -> bytes:
         """Return a message with all values; applying it replaces all that a `RankValues` held."""
@@ -381,7 +376,7 @@ class RankValues:
             for path, record in records.items()
             for size in [len(record.data)]
         ]
-        return _framed([True, [], [*self._left_out], rows], (record.data for record in records.values()))
+        return _framed([True, [], [*self.left_out], rows], (record.data for record in records.values()))
 
     def differing(self, other: "RankValues", paths: Iterable[str] | None = None) -> set[str]:
         """Return the paths that have another value in `other`, or that only one of the two has."""
