@@ -128,5 +128,24 @@ def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) 
         yield
 
 
+@pytest.fixture
+def as_in_a_new_process() -> Iterator[None]:
+    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
+    yield
+    gc.unfreeze()
+    if (dist := sys.modules["torch"].distributed).is_initialized():
+        dist.destroy_process_group()
+
+
+@pytest.fixture
+def torch_as_before() -> Iterator[None]:
+    """A job in this process sets the number of threads, and asks for deterministic algorithms."""
+    torch = sys.modules["torch"]
+    threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
+    yield
+    torch.set_num_threads(threads)
+    torch.use_deterministic_algorithms(deterministic)
+
+
 def _is_of_test(named_frame) -> bool:
     return not named_frame[1].f_globals["__name__"].startswith("_pytest")

@@ -1,7 +1,6 @@
 """Continual learning ends with the bits of one process in every kind of job, whenever a worker is killed."""
 
 import re
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import cache
@@ -14,9 +13,7 @@ import pytest
 from support import continual_script
 from support.continual_script import MEASURED_STEPS, MEASURING, TASK_STEPS
 from support.lazy import needs
-from support.training import MiniJob, Starter, fault
-
-from elaswave.launch.agent.started_script import StartedScript
+from support.training import Starter, fault, run_unedited
 
 pytestmark = needs("transformers", "transformers")
 RESULT = re.compile(r"weights \w+ springs .*")
@@ -42,13 +39,8 @@ def run(warm: Starter, folder: Path, words: list[str], workers: int, faults: str
     marks.mkdir(parents=True)
     if faults:
         variables["REPLACED"] = str(marks)
-    with closing(StartedScript(script)) as started:
-        variables |= started.variables()
-        with MiniJob(warm, folder / "run", workers=workers, script=script, faults=faults, variables=variables) as job:
-            job.wait(300)
-    output = (folder / "run/workers.log").read_text()
-    assert job.statuses.count(-signal.SIGKILL) == faults.count("[[fault]]") + len([*marks.iterdir()]), output
-    assert "Traceback" not in output, output
+    output, num_killed = run_unedited(warm, folder, script, variables, workers=workers, faults=faults)
+    assert num_killed == faults.count("[[fault]]") + len([*marks.iterdir()]), output
     assert RESULT.search(output), output
     return set(RESULT.findall(output))
 

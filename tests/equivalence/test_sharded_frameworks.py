@@ -1,8 +1,6 @@
 """Unedited scripts of Accelerate, Fabric and Lightning that shard their models survive failures, and resume."""
 
 import re
-import signal
-from contextlib import closing
 from itertools import product
 from pathlib import Path
 
@@ -10,9 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from support.lazy import needs
-from support.training import ROOT, MiniJob, Starter, fault, warm_starter
-
-from elaswave.launch.agent.started_script import StartedScript
+from support.training import ROOT, Starter, fault, run_unedited, warm_starter
 
 pytestmark = needs("dev", "accelerate", "lightning")
 
@@ -47,13 +43,8 @@ def train(
     (folder / "marks").mkdir(parents=True)
     script = [SCRIPT, *words, str(folder / "out"), *resume]
     variables |= {"ELASWAVE_WORKERS": "3", "DIE": die, "MARKS": str(folder / "marks")}
-    with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
-        variables |= started.variables()
-        with MiniJob(warm, folder / "run", workers=workers, script=script, faults=faults, variables=variables) as job:
-            job.wait(300)
-    output = (folder / "run/workers.log").read_text()
-    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]) + bool(faults), output
-    assert "Traceback" not in output, output
+    output, num_killed = run_unedited(warm, folder, script, variables, workers=workers, faults=faults)
+    assert num_killed == len([*filter(None, die.split(","))]) + bool(faults), output
     assert "_forward_hooks" not in output, output
     return output
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-import signal
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,7 +15,7 @@ from support import pretended
 from support.combinations import only
 from support.lazy import needs
 from support.replay_cases import replayed_steps
-from support.training import ROOT, MiniJob, Starter
+from support.training import ROOT, MiniJob, Starter, run_unedited
 from support.trl_runs import WoundedRun
 
 from elaswave.errors import BenchError
@@ -57,15 +56,8 @@ def train(warm: Starter, folder: Path, arguments: dict, workers: int, die: str =
     script = [SCRIPT, json.dumps(arguments | {"output_dir": str(folder / "out")})]
     variables = {"ELASWAVE_WORKERS": "3", "DIE": die, "MARKS": str(marks)} | variables
     replaces = "COMPLETE_AT" in variables
-    with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
-        variables |= started.variables()
-        with MiniJob(
-            warm, folder / "run", workers=workers, script=script, variables=variables, replace=replaces
-        ) as job:
-            job.wait(300)
-    output = (folder / "run/workers.log").read_text()
-    assert job.statuses.count(-signal.SIGKILL) == len([*filter(None, die.split(","))]), output
-    assert "Traceback" not in output, output
+    output, num_killed = run_unedited(warm, folder, script, variables, workers=workers, replace=replaces)
+    assert num_killed == len([*filter(None, die.split(","))]), output
     assert ".grad is read" not in output, output
     return output
 

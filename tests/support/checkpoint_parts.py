@@ -1,5 +1,6 @@
 """Two parts of a small checkpoint, whose values tell their step and their place."""
 
+import json
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,7 +12,7 @@ from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, tensors
-from elaswave.state.checkpoint.manifests import Manifest, read_manifest
+from elaswave.state.checkpoint.manifests import MANIFEST_FILE, Manifest, read_manifest
 from elaswave.state.checkpoint.tensors import CheckpointPart
 
 SPANS = [("w", 0, 60), ("b", 60, 100)]
@@ -68,3 +69,15 @@ def check_whole(parent: Path) -> list[int]:
         assert torch.equal(target, torch.arange(100) + 1000.0 * step)
         steps.append(step)
     return steps
+
+
+def forget_denormals(folder: Path) -> set[str]:
+    """Make a checkpoint one of a release that had no such setting, and return the values that it has had."""
+    told = json.loads((folder / MANIFEST_FILE).read_text())
+    values = {told["config"]["training"].pop("denormals")}
+    (folder / MANIFEST_FILE).write_text(json.dumps(told))
+    if (folder / "kept.pt").exists():
+        state = torch.load(folder / "kept.pt")
+        values.add(state.pop("denormals"))
+        torch.save(state, folder / "kept.pt")
+    return values

@@ -198,3 +198,15 @@ def write_run(folder: Path, events: Iterable[Mapping[str, Any]], config: Mapping
         with (folder / "events" / f"{name}.jsonl").open("a") as file:
             file.write(json.dumps(event, separators=(",", ":")) + "\n")
     return folder
+
+
+class Memory:
+    """A sink that keeps events."""
+
+    def __init__(self) -> None:
+        self.events: list[dict[str, Any]] = []
+
+    def emit(self, event: Mapping[str, Any]) -> None:
+        self.events.append(dict(event))
+
+    def close(self) -> None: ...

@@ -1,4 +1,4 @@
-"""A sample of every message of the control plane."""
+"""A sample of every message of the control plane, and the entries and views of nodes that are named by letters."""
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.messages import (
@@ -109,3 +109,16 @@ MESSAGES = (
     Depart(fate=Fate.FINISHED),
     Failed(worker_id=WORKER, error="OSError: no such file", step=3, epoch=1),
 )
+
+
+def entry(name, **fields):
+    defaults = {"host_id": name, "pid": 1, "address": (name, 7000), "index": "abcde".index(name)}
+    return NodeEntry(node_id=name, **defaults | fields)
+
+
+def view(epoch, names="abc", **fields):
+    """One worker on each of these nodes."""
+    members = [
+        ViewMember(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
+    ]
+    return View(epoch=epoch, members=tuple(members), reason="", **fields)

@@ -246,3 +246,16 @@ def with_standbys(starter: Starter, folder: Path, faults: str, *overrides: str) 
             history = job.wait()
         assert job.statuses.count(-signal.SIGKILL) == standbys
     return digests(history), Follower(folder).drain()
+
+
+def run_unedited(
+    starter: Starter, folder: Path, script: list[str], variables: dict[str, str], **options
+) -> tuple[str, int]:
+    """The output of a framework's script, in which nothing has raised, and the number of workers that were killed."""
+    with closing(StartedScript(script)) as started:  # as an agent does, so that the script becomes elastic
+        variables = variables | started.variables()
+        with MiniJob(starter, folder / "run", script=script, variables=variables, **options) as job:
+            job.wait(300)
+    output = (folder / "run/workers.log").read_text()
+    assert "Traceback" not in output, output
+    return output, job.statuses.count(-signal.SIGKILL)

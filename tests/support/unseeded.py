@@ -39,19 +39,22 @@ def net() -> nn.Sequential:
 
 
 class Points:
-    """Sixteen numbers and their class."""
+    """Samples of so many numbers, and their class."""
+
+    def __init__(self, width: int = 16) -> None:
+        self.width = width
 
     def __len__(self) -> int:
         return 64
 
     def sample(self, index: int) -> torch.Tensor:
-        return torch.randint(0, 4, (17,), generator=torch.Generator().manual_seed(index))
+        return torch.randint(0, 4, (self.width + 1,), generator=torch.Generator().manual_seed(index))
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        return rows[:, :16].float(), rows[:, 16]
+        return rows[:, :-1].float(), rows[:, -1]
 
     def identity(self) -> str:
-        return "points-16"
+        return f"points-{self.width}"
 
 
 def main(argv: Sequence[str]) -> int:

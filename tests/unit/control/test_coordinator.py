@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from support.messages import entry, view
 
-from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary import membership
 from elaswave.control.primary.actions import Drop, Published, RecordEvent, Send, Warn
@@ -21,23 +21,10 @@ TIMEOUTS = Timeouts(
 TICK_S = 0.125
 
 
-def entry(name, **fields):
-    defaults = {"host_id": name, "pid": 1, "address": (name, 7000), "index": "abcde".index(name)}
-    return msg.NodeEntry(node_id=name, **defaults | fields)
-
-
 def report(*worker_ids, member=False, digest="", **fields):
     join = msg.Join(config_digest=digest)
     workers = [msg.WorkerRecord(worker_id=name, pid=1, local_rank=0, join=join, member=member) for name in worker_ids]
     return msg.Report(workers=tuple(workers), **{"expected_workers": 1} | fields)
-
-
-def view(epoch, names="abc", **fields):
-    """One worker on each of these nodes."""
-    members = [
-        ViewMember(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
-    ]
-    return View(epoch=epoch, members=tuple(members), reason="", **fields)
 
 
 def roster(names="abc", **fields):

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from support.messages import entry, view
 
-from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, WatchNode
 from elaswave.control.node.failover import Dial, Failover
@@ -23,18 +23,6 @@ WORKER_PID = 77
 
 def address(name):
     return name, 7000
-
-
-def entry(name):
-    return msg.NodeEntry(node_id=name, host_id=name, pid=1, address=address(name), index="abcd".index(name))
-
-
-def view(epoch, names="abc"):
-    """One worker on each of these nodes."""
-    members = [
-        ViewMember(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
-    ]
-    return View(epoch=epoch, members=tuple(members), reason="")
 
 
 def hello(name, **fields):

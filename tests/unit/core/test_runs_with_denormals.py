@@ -1,6 +1,5 @@
 """A job flushes denormals to zero in forward, backward and optimizer; one that goes on does as it has begun."""
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,6 +7,8 @@ from typing import Any, ClassVar
 
 import pytest
 import torch
+from support.checkpoint_parts import forget_denormals
+from support.optimizing import run_attempts
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -16,7 +17,6 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
-from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39
@@ -25,12 +25,9 @@ DATA = TensorDataset(torch.ones(16, 1), torch.zeros(16, 1))
 
 
 @pytest.fixture(autouse=True)
-def _as_before() -> Iterator[None]:
-    threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
+def _as_before(torch_as_before) -> Iterator[None]:
     yield
     assert not denormals.are_flushed()  # with the job its way to compute has ended
-    torch.set_num_threads(threads)
-    torch.use_deterministic_algorithms(deterministic)
 
 
 def is_zero() -> bool:
@@ -86,10 +83,7 @@ def layers(*words: str) -> float:
         net = Net()
         model = job.pipeline([net], DATA, loss=loss_sum)
         optimizer = job.shard(torch.optim.SGD(net.parameters(), lr=SMALL), model)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
     return weight_of(net.state_dict())
 
 
@@ -129,17 +123,6 @@ def test_a_new_job_takes_them_for_zero_wherever_it_computes(train: Any):
     assert not any(zero for _, zero in Look.seen)
 
 
-def forget(folder: Path) -> None:
-    """Make a checkpoint one of an earlier release."""
-    told = json.loads((folder / MANIFEST_FILE).read_text())
-    assert told["config"]["training"].pop("denormals")
-    (folder / MANIFEST_FILE).write_text(json.dumps(told))
-    if (folder / "kept.pt").exists():
-        state = torch.load(folder / "kept.pt")
-        del state["denormals"]
-        torch.save(state, folder / "kept.pt")
-
-
 @pytest.mark.parametrize("train", [layers, loop])
 def test_a_run_goes_on_as_it_has_begun(train: Any, tmp_path: Path):
     for begun in ("keep", "flush"):
@@ -148,7 +131,7 @@ def test_a_run_goes_on_as_it_has_begun(train: Any, tmp_path: Path):
         half = tmp_path / begun / "step-00000002"
         assert train(f"--checkpoint.resume={half}") == wanted
         assert train(f"--checkpoint.resume={half}", "--training.denormals=flush") == 0.0
-        forget(half)
+        assert all(forget_denormals(half))
         Look.seen = set()
         assert train(f"--checkpoint.resume={half}") == 1.0
         assert not any(zero for _, zero in Look.seen)

@@ -11,6 +11,7 @@ from typing import cast
 
 import pytest
 import torch
+from support.events import Memory
 
 from elaswave.base.clock import Deadline
 from elaswave.core.engine import Engine
@@ -24,16 +25,6 @@ from elaswave.faults.run_record import wrong_with
 from elaswave.faults.scenario import Fault, Scenario, What, load
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.ranks import RankState
-
-
-class Memory:
-    def __init__(self) -> None:
-        self.events: list[dict] = []
-
-    def emit(self, event: dict) -> None:
-        self.events.append(dict(event))
-
-    def close(self) -> None: ...
 
 
 @pytest.mark.parametrize(

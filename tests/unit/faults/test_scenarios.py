@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from support.events import NO_PIDS
+from support.events import NO_PIDS, Memory
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
 from elaswave.core.member import Member
@@ -147,17 +147,12 @@ def test_the_first_names_the_victims(tmp_path: Path) -> None:
 # -- from outside -------------------------------------------------------------------------------------------------
 
 
-class Memory:
+class Memory(Memory):
     """Keeps events, and a clock that stands still."""
 
     def __init__(self) -> None:
-        self.events: list[dict[str, Any]] = []
+        super().__init__()
         self.now = 100.0
-
-    def emit(self, event: Any) -> None:
-        self.events.append(dict(event))
-
-    def close(self) -> None: ...
 
     def monotonic(self) -> float:
         return self.now

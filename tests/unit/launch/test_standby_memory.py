@@ -1,15 +1,14 @@
 """A standby starts only where it fits, gives way when the workers grow, and is the kernel's first choice."""
 
 import subprocess
-import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
+from support.training import wait_until
 
 from elaswave.base import host_memory
-from elaswave.base.clock import Deadline
 from elaswave.base.host_memory import MemoryGauge, MemoryPool
 from elaswave.launch.agent import spares
 from elaswave.launch.agent.standby_room import CHECK_MAX_S, CHECK_MIN_S, bytes_needed, room_in
@@ -87,13 +86,6 @@ class Node:
 def node(monkeypatch):
     with ExitStack() as stack:
         yield Node(monkeypatch, stack)
-
-
-def wait_until(condition) -> None:
-    deadline = Deadline(60)
-    while not condition():
-        assert not deadline.passed()
-        time.sleep(0.01)
 
 
 def score_of(standby) -> int:

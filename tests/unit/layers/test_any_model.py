@@ -4,6 +4,8 @@ from functools import partial
 
 import pytest
 import torch
+from support.optimizing import run_attempts
+from support.unseeded import Points
 from torch import nn
 from torch.nn import functional
 
@@ -18,22 +20,6 @@ from elaswave.state.zero.adamw import AdamW
 CONFIG = Config.model_validate(
     {"training": {"steps": 4, "train_batch_size": 8, "micro_batch_size": 2}, "optimizer": {"warmup_steps": 0}}
 )
-
-
-class Points:
-    """Samples of eight numbers and a class."""
-
-    def __len__(self) -> int:
-        return 64
-
-    def sample(self, index: int) -> torch.Tensor:
-        return torch.randint(0, 4, (9,), generator=torch.Generator().manual_seed(index))
-
-    def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        return rows[:, :8].float(), rows[:, 8]
-
-    def identity(self) -> str:
-        return "points"
 
 
 class Listed:
@@ -60,12 +46,9 @@ def modules() -> list[nn.Module]:
 
 def train(model: object, kind: type[torch.optim.Optimizer] = torch.optim.AdamW, **options: object) -> float:
     with connect_job(CONFIG) as job:
-        trainee = job.pipeline(model, Points(), **options)  # type: ignore[arg-type]
+        trainee = job.pipeline(model, Points(8), **options)  # type: ignore[arg-type]
         optimizer = job.shard(partial(kind, lr=1e-2), trainee)
-        for attempt in job.attempts():
-            with attempt:
-                trainee.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, trainee, optimizer)
         return job.loss
 
 
@@ -99,7 +82,7 @@ def test_layers_may_be_made_where_they_are_needed() -> None:
 
 def test_other_micro_batches_than_those_on_offer_are_refused() -> None:
     with connect_job(CONFIG) as job:
-        trainee = job.pipeline(modules(), Points(), loss=loss)
+        trainee = job.pipeline(modules(), Points(8), loss=loss)
         job.shard(partial(torch.optim.AdamW, lr=1e-2), trainee)
         attempt = next(job.attempts())
         with pytest.raises(ValueError, match="the attempt has"), attempt:
@@ -108,4 +91,4 @@ def test_other_micro_batches_than_those_on_offer_are_refused() -> None:
 
 def test_a_list_without_a_loss_is_refused() -> None:
     with connect_job(CONFIG) as job, pytest.raises(ConfigError, match="loss"):
-        job.pipeline(modules(), Points())
+        job.pipeline(modules(), Points(8))

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import IterableDataset
@@ -77,10 +78,7 @@ def trained(
         model = job.pipeline(layers, Steps(x, y), loss=loss)
         schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=partial(rate, sizes=sizes))
         optimizer = job.shard(partial(torch.optim.SGD, lr=lr), model, schedule=schedule)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
     return again.steps
 
 

@@ -1,7 +1,6 @@
 """The learning rates of a script's own optimizer, in new runs and in those that the first release has begun."""
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,16 +13,9 @@ from elaswave.config import Optimizer
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
 from elaswave.state.numerics.norm import learning_rate
 
+pytestmark = pytest.mark.usefixtures("torch_as_before")
 STEPS = 8
 SIZES = (f"--training.steps={STEPS}", "--training.train_batch_size=4", "--run.progress=false")
-
-
-@pytest.fixture(autouse=True)
-def _as_before() -> Iterator[None]:
-    threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
-    yield
-    torch.set_num_threads(threads)
-    torch.use_deterministic_algorithms(deterministic)
 
 
 def rates(*words: str) -> dict[int, float]:

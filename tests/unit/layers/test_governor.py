@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import pytest
+from support.events import Memory
 from support.nvml import FakeNvml
 from support.planning import plan_of
 
@@ -25,24 +26,11 @@ CORES = sorted(os.sched_getaffinity(0))[:1] * 3
 TIMEOUT_S = 30.0
 
 
-class Kept:
-    """A sink that keeps events."""
-
-    def __init__(self) -> None:
-        self.events: list[dict[str, object]] = []
-
-    def emit(self, event: dict[str, object]) -> None:
-        self.events.append(event)
-
-    def close(self) -> None:
-        return
-
-
 class Workers:
     """Governors of a job of three workers: two in the first stage, one in the second."""
 
     def __init__(self, plan: Plan, **dvfs: object) -> None:
-        self.plan, self.kept = plan, Kept()
+        self.plan, self.kept = plan, Memory()
         clocks = {"backend": "simulated", "tolerance": 0.02, **dvfs}
         config = from_mapping({"dvfs": clocks, "parallelism": {"stages": 2}})
         self.all = [Governor(config, Recorder((self.kept,), {"rank": rank})) for rank in range(3)]

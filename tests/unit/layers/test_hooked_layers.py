@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.nn.utils import parametrizations, prune
@@ -124,10 +125,7 @@ def trained(layers: Sequence[nn.Module | LayerSpec], x: torch.Tensor) -> tuple[l
         first = [model.stage.layers.build(number) for number in range(len(layers))]
         constant = lambda optimizer: torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1.0)  # noqa: E731
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=RATE), model, schedule=constant)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
         table = model.stage.layers.table
         order = dict.fromkeys(index for number in range(table.num_layers) for _, index in table.of_layer(number))
         return first, [model.stage.weights.parameter(index).clone() for index in order]

@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import TensorDataset
@@ -27,10 +28,7 @@ def train(x, y, layer, loss, numerics="exact"):
     with connect_job(Config.model_validate({"training": training, "optimizer": {"warmup_steps": 0}})) as job:
         model = job.pipeline([layer], TensorDataset(x, y), loss=loss)
         optimizer = job.shard(partial(torch.optim.SGD, lr=0.1), model)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
 
 
 def spoiled(value):

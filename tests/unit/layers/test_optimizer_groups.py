@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from torch import nn
 from torch.nn import functional
 from torch.optim.lr_scheduler import (
@@ -54,10 +55,7 @@ def in_a_job(own: Net, make: Any, settings: Config | None = None, **more: Any) -
     with connect_job(settings or config()) as job:
         model = job.pipeline(own, DATA, loss=loss)
         optimizer = job.shard(make, model, **more)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
     return [parameter.detach() for parameter in own.parameters()]
 
 
@@ -255,10 +253,7 @@ def test_an_optimizer_may_have_the_parameters_of_layers_that_the_job_makes():
         own = torch.optim.SGD([{"params": [weight]}, {"params": [bias], "lr": 0.0}], lr=0.1)
         optimizer = job.shard(own, model)
         before = [one.detach().clone() for one in (weight, bias)]
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
         found = model.state_dict()
     same = [torch.equal(one, found[name]) for one, name in zip(before, ("only.weight", "only.bias"), strict=True)]
     assert same == [False, True]

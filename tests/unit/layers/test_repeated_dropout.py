@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from support.stages import (
     LAYERS,
     Knot,
@@ -103,10 +104,7 @@ def last_loss(folder: Path, steps: int) -> float:
         data = TensorDataset(torch.ones(16, 1), torch.zeros(16, 64))
         model = job.pipeline([LayerSpec(Difference)], data, loss=nn.MSELoss(reduction="sum"))
         optimizer = job.shard(partial(torch.optim.SGD, lr=0.01), model)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
         return job.loss
 
 

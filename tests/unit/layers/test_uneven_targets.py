@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils.rnn import pad_sequence
@@ -81,10 +82,7 @@ def train(net, loss, *, clip=0.0, data=None, make=partial(torch.optim.SGD, lr=0.
     with connect_job(config, recorder=Recorder((events,))) as job:
         model = job.pipeline(net, data or Sentences(), loss=loss)
         optimizer = job.shard(make, model)
-        for attempt in job.attempts():
-            with attempt:
-                model.forward_backward(attempt.micro_batches)
-                optimizer.step()
+        run_attempts(job, model, optimizer)
         model.hand_back()
     return events.steps
 

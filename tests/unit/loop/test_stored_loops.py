@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 from collections import deque
-from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,12 +24,8 @@ from elaswave.state import states
 
 
 @pytest.fixture(autouse=True)
-def _as_before() -> Iterator[None]:
-    threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
+def _seeded(torch_as_before) -> None:
     torch.manual_seed(0)
-    yield
-    torch.set_num_threads(threads)
-    torch.use_deterministic_algorithms(deterministic)
 
 
 def train(*words: str, rate: float = 0.1, samples: int = 8, stop_at: int = 0, best: Any = None) -> list[int]:

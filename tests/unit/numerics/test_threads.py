@@ -12,12 +12,9 @@ from elaswave.state.numerics.threads import pin_threads
 
 
 @pytest.fixture(autouse=True)
-def _as_before():
-    threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()
+def _as_before(torch_as_before):
     filled = torch.utils.deterministic.fill_uninitialized_memory
     yield
-    torch.set_num_threads(threads)
-    torch.use_deterministic_algorithms(deterministic)
     torch.utils.deterministic.fill_uninitialized_memory = filled
 
 

@@ -1,7 +1,5 @@
 """What scripts do with a sharded model gives torch's result, or is refused by name; in one process."""
 
-import gc
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -20,15 +18,8 @@ from elaswave.engines.sharded.gathered import gathered
 from elaswave.errors import ConfigError
 from elaswave.job import loop_of
 
+pytestmark = pytest.mark.usefixtures("as_in_a_new_process")
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
-
-
-@pytest.fixture(autouse=True)
-def _as_in_a_new_process():
-    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
-    yield
-    gc.unfreeze()
-    dist.destroy_process_group()
 
 
 @pytest.fixture

@@ -1,7 +1,6 @@
 """Optimizers that need whole parameters step a sharded model as they step a plain one; in one process."""
 
 import copy
-import gc
 from functools import partial
 
 import pytest
@@ -25,15 +24,6 @@ from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.state.sharded_leaves import WHOLE, ShardedLeaf
 
 DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
-
-
-@pytest.fixture
-def _as_in_a_new_process():
-    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
-    yield
-    gc.unfreeze()
-    if dist.is_initialized():
-        dist.destroy_process_group()
 
 
 class Flagged(torch.optim.Optimizer):
@@ -127,7 +117,7 @@ def with_hooks(model, optimizer):
     optimizer.register_step_post_hook(lambda *_: halve(model.parameters()))
 
 
-@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.usefixtures("as_in_a_new_process")
 @pytest.mark.parametrize(
     ("make_optimizer", "prepare"),
     [
@@ -149,7 +139,7 @@ def test_weights_and_state_are_those_of_a_plain_model(make_optimizer, prepare):
     torch.testing.assert_close(trained(make_optimizer, prepare=prepare), expected, rtol=0, atol=0)
 
 
-@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.usefixtures("as_in_a_new_process")
 @pytest.mark.parametrize(
     "make_optimizer", [torch.optim.LBFGS, Together, CountsInAttribute, CountsInGroup, Noisy, FindsItsRate, SumsInState]
 )
@@ -163,7 +153,7 @@ class Broken(torch.optim.SGD):
         raise KeyError("momentum")
 
 
-@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.usefixtures("as_in_a_new_process")
 @pytest.mark.parametrize(
     ("kind", "observed"),
     [
@@ -179,7 +169,7 @@ def test_a_refusal_says_what_the_trial_has_observed_and_guesses_no_cause(kind, o
     assert not {"closure", "random", "collectives"} & {*str(refusal.value).replace(",", "").split()}
 
 
-@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.usefixtures("as_in_a_new_process")
 def test_a_step_that_uses_the_model_is_refused():
     models = []
 
@@ -218,7 +208,7 @@ def with_32_bits(model, _optimizer):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("_as_in_a_new_process")
+@pytest.mark.usefixtures("as_in_a_new_process")
 @pytest.mark.parametrize(
     ("name", "prepare"),
     [

@@ -1,11 +1,9 @@
 """EWC with LoRA is the paper's penalty on the product of a PEFT model's adapters: EWC of the merged weights."""
 
 import copy
-import gc
 
 import pytest
 import torch
-import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -14,7 +12,6 @@ from torch.utils.data import DataLoader, TensorDataset
 from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
 from transformers.pytorch_utils import Conv1D
 
-import elaswave as ew
 from elaswave.errors import ConfigError
 from elaswave.lab.continual.ewc import mean_squares
 from elaswave.lab.continual.ewc_trainer import EWCTrainer
@@ -25,16 +22,6 @@ STRENGTH = 30.0
 RANDOM = torch.Generator().manual_seed(0)
 TASK = TensorDataset(torch.randint(7, (9, 4), generator=RANDOM), torch.randint(3, (9,), generator=RANDOM))
 KINDS = ["words", "conv", "square", "linear"]
-
-
-@pytest.fixture
-def job():
-    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
-    with ew.join(ew.load_config(None, ["--run.progress=false"])) as joined:
-        yield joined
-    gc.unfreeze()
-    if dist.is_initialized():
-        dist.destroy_process_group()
 
 
 class Net(nn.Module):

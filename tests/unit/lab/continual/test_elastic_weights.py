@@ -1,14 +1,12 @@
 """A job measures the Fisher information that plain autograd gives, and `pull` is the gradient of EWC's penalty."""
 
 import copy
-import gc
 import math
 from contextlib import nullcontext
 from functools import partial
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.functional import cross_entropy
@@ -23,16 +21,6 @@ from elaswave.lab.continual.fisher import Fisher, backward_squared
 RANDOM = torch.Generator().manual_seed(0)
 TASKS = [TensorDataset(*torch.randint(7, (2, 11), generator=RANDOM)) for _ in range(3)]
 STRENGTH = 30.0
-
-
-@pytest.fixture
-def job():
-    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
-    with ew.join(ew.load_config(None, ["--run.progress=false"])) as joined:
-        yield joined
-    gc.unfreeze()
-    if dist.is_initialized():
-        dist.destroy_process_group()
 
 
 class Tied(nn.Module):

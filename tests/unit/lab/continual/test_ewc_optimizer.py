@@ -4,12 +4,11 @@ import functools
 
 import pytest
 import torch
-from support.optimizing import fresh, gradients, train
+from support.optimizing import check_moved_shard, fresh, gradients, train
 from support.rules import decaying
 from torch import nn
 
 from elaswave.lab.continual.ewc import EWC, ElasticSGD, estimated_steps
-from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
 
 ENDS = (4, 9)
@@ -78,21 +77,7 @@ def test_a_shard_goes_on_with_the_bits_of_the_whole(moment, per_sample):
     assert set(rule.schema.kinds) == {MASTER, "squares", "importance", "anchor"}
     whole, steps = fresh(200), [step.square() for step in gradients(200, 14)]
     train(whole, steps, make([whole]))
-    before = ShardedOptimizer(rule, ((0, 200),))
-    before.initialise(fresh(200).detach())
-    for gradient in steps[:moment]:
-        before.step(gradient)
-        before.commit()
-    after = ShardedOptimizer(rule, ((30, 90), (121, 150)))
-    for kind, tensor in after.staging().tensors.items():
-        tensor.copy_(torch.cat([before.state().tensors[kind][a:b] for a, b in after.ranges]))
-    after.adopt(moment, before.state().scalars)
-    for gradient in steps[moment:]:
-        after.step(torch.cat([gradient[a:b] for a, b in after.ranges]))
-        after.commit()
-    found = after.state().tensors
-    assert torch.equal(found[MASTER], torch.cat([whole.detach()[a:b] for a, b in after.ranges]))
-    assert (found["importance"] > 0).all()
+    assert (check_moved_shard(rule, whole, steps, moment)["importance"] > 0).all()
 
 
 def test_state_survives_saving():

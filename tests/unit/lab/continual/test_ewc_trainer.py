@@ -1,11 +1,9 @@
 """EWC under the Trainer measures and trains what plain torch does; in one process, with the steps of three workers."""
 
 import copy
-import gc
 
 import pytest
 import torch
-import torch.distributed as dist
 from support.continual_script import language_model, trainer_arguments
 from support.lazy import needs
 
@@ -17,13 +15,8 @@ STRENGTH = 2000.0
 
 
 @pytest.fixture(autouse=True)
-def _as_in_a_new_process(monkeypatch):
+def _three_workers(monkeypatch, as_in_a_new_process):
     monkeypatch.setenv("ELASWAVE_WORKERS", "3")
-    gc.freeze()
-    yield
-    gc.unfreeze()
-    if dist.is_initialized():
-        dist.destroy_process_group()
 
 
 def trainer_of(model, data, folder, ewc=None, kind="trainer", **options):

@@ -4,11 +4,10 @@ import functools
 
 import pytest
 import torch
-from support.optimizing import fresh, gradients, train
+from support.optimizing import check_moved_shard, fresh, gradients, train
 from support.rules import decaying
 
 from elaswave.lab.continual.binary import FieldAdam, beta_at, divergence
-from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
 
 OPTIONS = {"lr": 0.05, "strength": 0.3, "anneal_steps": 12}
@@ -53,19 +52,7 @@ def test_a_shard_goes_on_with_the_bits_of_the_whole(by_step, moment):
     assert set(rule.schema.kinds) == {MASTER, "exp_avg", "exp_avg_sq", "prior"}
     whole, steps = fresh(200), gradients(200, 14)
     train(whole, steps, make([whole]))
-    before = ShardedOptimizer(rule, ((0, 200),))
-    before.initialise(fresh(200).detach())
-    for gradient in steps[:moment]:
-        before.step(gradient)
-        before.commit()
-    after = ShardedOptimizer(rule, ((30, 90), (121, 150)))
-    for kind, tensor in after.staging().tensors.items():
-        tensor.copy_(torch.cat([before.state().tensors[kind][a:b] for a, b in after.ranges]))
-    after.adopt(moment, before.state().scalars)
-    for gradient in steps[moment:]:
-        after.step(torch.cat([gradient[a:b] for a, b in after.ranges]))
-        after.commit()
-    assert torch.equal(after.state().tensors[MASTER], torch.cat([whole.detach()[a:b] for a, b in after.ranges]))
+    check_moved_shard(rule, whole, steps, moment)
 
 
 @pytest.mark.parametrize(
