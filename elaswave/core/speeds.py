@@ -35,6 +35,7 @@ class Speeds:
 
     def __init__(self, config: Config) -> None:
         planner = config.planner
+        self._config = config
         self._every = planner.measure_steps
         self._rules = SlownessRules(
             slow=planner.slow_factor, cleared=planner.cleared_factor, steps=planner.slow_reports
