@@ -57,6 +57,8 @@ def foreign_names(node: ast.AST, classes: OwnClasses, members=frozenset(), inher
             members, inherited = classes.members(node), classes.inherited(node)
         case ast.Call(func=ast.Name(id="Patch" | "Requirement")) | ast.Assign(targets=[ast.Name(id="__slots__")]):
             return
+        case ast.Call(func=ast.Name(id="assigned"), args=[ast.Name(id="self")], keywords=keywords):
+            children = (keyword.value if keyword.arg in members else keyword for keyword in keywords)
         case ast.JoinedStr():
             children = (child for child in children if not isinstance(child, ast.Constant))
         case ast.Attribute(value=ast.Name(id=owner)) if owner in SELF:
