@@ -26,6 +26,7 @@ from elaswave.integrations.lightning.package import CSVLogger, LightningModule, 
 from elaswave.integrations.trainer.attributes import replaced
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
+from elaswave.script.assigned import assigned
 from elaswave.script.loop import trackers
 from elaswave.script.loop.step import Step
 
@@ -155,14 +156,9 @@ class DirectRows:
                 stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
             yield
 
-    @contextmanager
-    def awaited(self) -> Iterator[None]:
+    def awaited(self) -> AbstractContextManager[None]:
         """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""
-        self._is_awaited = True
-        try:
-            yield
-        finally:
-            self._is_awaited = False
+        return assigned(self, _is_awaited=True)
 
     def _log(self, logger: Any, plain_log: Callable[..., None], metrics: Any, step: Any = None, **more: Any) -> None:
         """Pass a row to a logger's original `plain_log`; the main worker flushes it, and the others keep a copy.
@@ -315,9 +311,7 @@ class StepLog:
         The values of an abandoned step are NaN, but callbacks must find them.
         """
         module = self._module
-        before = module._current_fx_name
-        module._current_fx_name = "training_step"
-        for name, options in sorted(self._options.items()):
-            if name in step.means or is_abandoned:
-                type(module).log(module, name, _reduced(step, name, options, self._workers), **options)
-        module._current_fx_name = before
+        with assigned(module, _current_fx_name="training_step"):
+            for name, options in sorted(self._options.items()):
+                if name in step.means or is_abandoned:
+                    type(module).log(module, name, _reduced(step, name, options, self._workers), **options)

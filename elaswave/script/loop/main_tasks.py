@@ -24,7 +24,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
@@ -38,6 +38,7 @@ from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.launch.worker import successor
 from elaswave.links.mesh import POLL_MAX_S, Mesh
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.handover import Answer
 from elaswave.script.loop.main_progress import JOINT_TAG, REACHED_TAG, Announcer, Route, Wait, relay, route_to
 from elaswave.script.loop.main_restart import main_restart
@@ -89,6 +90,9 @@ class MainTasks:
     """Decides whether this process is told that it is the main worker, and makes it wait for that worker's tasks.
 
     The object outlasts the trainings of its script.
+
+    Attributes:
+        is_alone: this worker is within `working_alone`.
     """
 
     def __init__(self) -> None:
@@ -98,7 +102,7 @@ class MainTasks:
         self._barriers_passed = 0
         self._last_claim_position = b""
         self._do_all_wait = False  # all workers wait at that position, and not only the one that would take over
-        self._is_alone = False
+        self.is_alone = False
         self._leads_after_training = 0  # how many trainings had ended when this worker took the lead; 0: never
         self._stands_in_for = ""  # a main worker whose tasks this one does, although a successor is coming
         self._is_standing_in = False
@@ -286,7 +290,7 @@ class MainTasks:
         if not (successor.setup.has_skipped or has_other_main or as_successor.is_on_its_way()):
             return False
         return (
-            not (self._is_alone or (loop is not None and loop.status.is_computing)) and self._is_main_thread_of_worker()
+            not (self.is_alone or (loop is not None and loop.status.is_computing)) and self._is_main_thread_of_worker()
         )
 
     def _newest_view(self) -> View | None:
@@ -328,13 +332,9 @@ class MainTasks:
 
         This is for a task that no successor has done, and that all wait for.
         """
-        before = self._stands_in_for, self._is_standing_in
-        self._is_standing_in = True
-        self._stands_in_for = view.main if (view := self._newest_view()) else ""
-        try:
+        view = self._newest_view()
+        with assigned(self, _is_standing_in=True, _stands_in_for=view.main if view else ""):
             yield
-        finally:
-            self._stands_in_for, self._is_standing_in = before
 
     def _review_setup(self, loop: "Loop", *, is_of_script: bool) -> None:
         """Warn if a main worker's task falls to a worker that has skipped the `if is_main` setup, or is left out.
@@ -402,19 +402,9 @@ class MainTasks:
         """
         return SECTION.pack(membership.training_index, 0, self.meetings(membership).count)
 
-    @property
-    def is_alone(self) -> bool:
-        return self._is_alone
-
-    @contextmanager
-    def working_alone(self) -> Iterator[None]:
+    def working_alone(self) -> AbstractContextManager[None]:
         """Let this worker act without the others in this context: it counts no barriers, and waits for nobody."""
-        before = self._is_alone
-        self._is_alone = True
-        try:
-            yield
-        finally:
-            self._is_alone = before
+        return assigned(self, is_alone=True)
 
     def _loop(self) -> "Loop | None":
         """Return the loop of the present training; None outside of a training."""
@@ -430,7 +420,7 @@ class MainTasks:
 
         Returns None where the workers don't run through the same lines: in a batch, in a new worker, in another thread.
         """
-        if self._is_alone or not self._is_main_thread_of_worker():
+        if self.is_alone or not self._is_main_thread_of_worker():
             return None
         membership = interim_membership()
         loop = self._loop()

@@ -111,7 +111,7 @@ class RoundHooks:
             before = None
             if self.has_hooks:
                 loop.seed_generators(self._step.number, self._step.passes, timeline.round, AFTER_BATCHES)
-                before = loop.script.snapshot_before_hooks()
+                before = loop.script.snapshot()
             with loop.opening(number), loop.collectives.between_rounds(number), self._showing_gradients():
                 yield END_OF_ROUND
             if self.has_hooks:
@@ -152,7 +152,7 @@ class RoundHooks:
         generators = (*GLOBAL_GENERATORS, *loop.generators.keys, *loop.attribute_generators)
         with restoring(generators), loop.script.lasting(), loop.opening(number), self._showing_gradients():
             loop.seed_generators(self._step.number, self._step.passes, timeline.round, BEFORE_BATCHES)
-            before = loop.script.snapshot_before_hooks() if self._last_round else None  # one round has no late batch
+            before = loop.script.snapshot() if self._last_round else None  # one round has no late batch
             yield
             timeline.amend_round(before)
         loop.buffers.adopt_changes()
@@ -169,7 +169,7 @@ class RoundHooks:
             yield
         if own_round < timeline.round and timeline.unrecorded:
             paths = format_paths(sorted(timeline.unrecorded))
-            self._loop.hints.tell_here("late batch", SEES_LATER_VALUES.format(paths=paths))
+            self._loop.hints.notices.tell("late batch", SEES_LATER_VALUES.format(paths=paths))
 
     @torch.no_grad()
     def add_gradients(self) -> None:
