@@ -198,7 +198,7 @@ class ShardedTrainerStrategy(TrainerStrategy):
             validation.deferred.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self.slots is not None and self.slots.is_within_batches:
             world.tell(SAVES_LATER)
-            self.slots.rewind(checkpoint)
+            self.slots.rewind(checkpoint.get("loops", {}).get("fit_loop", {}))
             self.slots.after_batches.append(partial(self.save_checkpoint, checkpoint, filepath, storage_options))
         elif self._asked.sharding.sharded_checkpoints:
             owners = {"model": self.lightning_module} | (self._optimizers_by_key() if OPTIMIZERS in checkpoint else {})
@@ -245,6 +245,7 @@ class RepeatingStepLoader(StepLoader):
         self._number_of_first = self._first_step and self._first_step.number
         # By step number, the Trainer's state at the start of the last two steps.
         self._beginnings = dict[int, tuple[dict[str, Any], Undo]]()
+        self._undone: int | None = None  # the step whose changes were put back since the Trainer last ran
         progress.before_loading = self._undo_next_step
         fit = self._strategy.trainer.fit_loop
         fit.on_run_end = partial(self._end_fit, fit)
@@ -254,6 +255,7 @@ class RepeatingStepLoader(StepLoader):
 
         If the job offers a step again, the Trainer is first restored from that step's snapshot.
         """
+        self._undo_if_abandoned()
         step = super()._take_step()
         if step is None:
             return None
@@ -262,6 +264,7 @@ class RepeatingStepLoader(StepLoader):
         assert self._progress is not None
         self._beginnings = {number: begin for number, begin in self._beginnings.items() if number == step.number - 1}
         self._beginnings[step.number] = copy.deepcopy(self._progress.counters()), _undo_of(self._strategy.trainer)
+        self._undone = None
         return step
 
     def _put_back(self, step: Step) -> bool:
@@ -274,9 +277,20 @@ class RepeatingStepLoader(StepLoader):
         return True
 
     def _undo_next_step(self) -> None:
-        """Put back what a failed step has changed in Lightning's objects, before a new worker gets their values."""
-        if (beginning := self._beginnings.get(self._strategy.job.step + 1)) is not None:
-            beginning[1].put_back()
+        """Put back what a failed step has changed in Lightning's objects, before a new worker gets their values.
+
+        That happens only once, as this worker may then take another rank, with the states of that rank's metrics.
+        """
+        number = self._strategy.job.step + 1
+        if number in self._beginnings and number != self._undone:
+            self._beginnings[number][1].put_back()
+            self._undone = number
+
+    def _undo_if_abandoned(self) -> None:
+        """Put back an abandoned step whose code has ended, also if a recovery in its midst has done so before."""
+        if self._strategy.runtime.step_is_abandoned:
+            self._undone = None
+            self._undo_next_step()
 
     def _repeat_first_hooks(self, step: Step) -> None:
         """Run the script's hooks for the start of the training and of the epoch again.
@@ -311,6 +325,7 @@ class RepeatingStepLoader(StepLoader):
 
     def _step_behind_last(self) -> Step | None:
         """Ask the job for a step after the Trainer's last; it may offer again a step that a failure has undone."""
+        self._undo_if_abandoned()
         ShardedRuntime(self._strategy.job).note_last_step()
         return next(self._steps, None)
 
