@@ -58,8 +58,6 @@ nav:
       - unedited.md
       - fsdp.md
       - toolkits.md
-      - loaders.md
-      - evaluation.md
       - parity.md
   - Operate:
       - running.md

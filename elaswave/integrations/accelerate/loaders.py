@@ -4,6 +4,10 @@ Such a loader has Accelerate's class, and attributes such as `batch_sampler` and
 Its iteration loads from the loader that the script has given to `prepare`. `skip_first_batches` works as a method and
 as a function. `next(iter(loader))` gives this rank's first batch, and begins no step; a standby waits there for its
 rank.
+
+A pickle or a deep copy is the framework's own loader for this rank, and doesn't belong to the job. A loader that is
+given to `prepare` loses its class, as under torchrun. After `load_state` with `use_stateful_dataloader`, the run goes
+on with the next epoch, unless the script calls `skip_first_batches`.
 """
 
 import copy

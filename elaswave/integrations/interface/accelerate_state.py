@@ -1,6 +1,10 @@
 """Accelerate's `PartialState` on the process group of a job's ranks. The Trainer reads it, too.
 
 Its size and ranks are no constants here: a standby, a new main worker and a survivor with further batches change them.
+
+`distributed_type` is `MULTI_GPU` or `MULTI_CPU`, `FSDP` with FSDP2, and for the script's own code `DEEPSPEED` with
+ZeRO. A Trainer's `args.parallel_mode` is `DISTRIBUTED`. Each node has one local main process. A further `Accelerator`
+shares the job if that has not trained yet. Otherwise it ends that training, and begins the next.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,13 @@
-"""Decides whether each rank does only its own part of some work, as with `split_between_processes`."""
+"""Decides whether each rank does only its own part of some work, as with `split_between_processes`.
+
+Once the training has begun, the workers meet to decide that. If a rank fails in its part, the part is done again in a
+batch, in an unsharded training of Accelerate, and in a step of a sharded model. Anywhere else a warning names the line.
+A gather then repeats other ranks' values with a warning, and after the training it raises an error.
+
+One rank may loop alone over a Trainer's evaluation loader. If a rank fails in such a loop, a step of a sharded model is
+repeated, and in any other training the replacement runs its part. Outside of a training, the result lacks that rank's
+batches.
+"""
 
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.callers import describe_call, is_relay
@@ -11,7 +20,7 @@ from elaswave.script.loop.main_tasks import main_tasks
 MAY_LACK_PART = "a rank has failed, so its part of {call} may be incomplete; run that part again"
 ALL_BATCHES = (
     "the ranks can't divide the script's loop over an evaluation loader here, so every worker gets all batches, and a "
-    "length that the script has taken earlier may be too small; see docs/evaluation.md"
+    "length that the script has taken earlier may be too small; see docs/parity.md#evaluations"
 )
 
 

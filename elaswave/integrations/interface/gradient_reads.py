@@ -2,6 +2,11 @@
 
 DDP leaves the rank's earlier batches there, and at last the mean of all ranks. A batch that depended on those couldn't
 be computed by another worker.
+
+A read gets a warning in a Trainer's own `training_step`, `compute_loss` or `floating_point_ops`; with a sharded model,
+using those gradients is refused. In Lightning it gets one in the hooks from a batch's transfer to `on_after_backward`,
+and in `optimizer_step` before its closure. With an unsharded model, `on_train_batch_start` lacks only the last step's
+gradients. With a sharded one, `.grad` is None in `on_train_batch_end` between two accumulated batches.
 """
 
 import threading

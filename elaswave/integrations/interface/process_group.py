@@ -1,6 +1,12 @@
 """A process group whose members are the ranks of a framework's script, whichever workers run them.
 
 Every collective is one `World.gather`. So it is logged, waits for replacements, and takes passes in a smaller job.
+
+Tensors on the model's GPU travel through NCCL once it has formed, and the host waits for the result. Before and after a
+training, and for tensors on the host, values pass through host memory.
+
+In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps, a
+gather of uneven parts does the same with a warning, and a broadcast raises an error.
 """
 
 import sys

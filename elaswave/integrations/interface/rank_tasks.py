@@ -1,4 +1,9 @@
-"""Tracks work that a script gives to certain ranks and no replacement would repeat, to warn if one of them fails."""
+"""Tracks work that a script gives to certain ranks and no replacement would repeat, to warn if one of them fails.
+
+`is_last_process` is true on the last rank; outside of batches, while a rank has no worker, on the main worker. If the
+last rank fails after a training, nobody repeats what it was doing under `is_last_process`. The other workers wait for
+it at the script's end, and a warning names the line.
+"""
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,4 +1,8 @@
-"""Begins, resumes and ends the job's loops for a `fit` of Lightning's Trainer."""
+"""Begins, resumes and ends the job's loops for a `fit` of Lightning's Trainer.
+
+`estimated_stepping_batches` in `setup` is answered before a checkpoint is read, by one more call of `train_dataloader`.
+In a run that resumes on another number of workers, it doesn't count the run's own steps, and a warning says so.
+"""
 
 import math
 import os

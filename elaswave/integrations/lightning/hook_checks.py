@@ -1,4 +1,9 @@
-"""Finds the script's hooks for training batches, and reports effects that another worker couldn't reproduce."""
+"""Finds the script's hooks for training batches, and reports effects that another worker couldn't reproduce.
+
+If a hook changes weights or buffers between two accumulated batches, a failed worker's earlier batches would see the
+new values. A write through `.data` is found only in steps 1, 2, 4, 8 and so on. A batch that `on_train_batch_start`
+changes would stay unchanged in a job that has shrunk, as that hook doesn't run for another rank's batch.
+"""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

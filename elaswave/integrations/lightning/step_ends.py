@@ -4,6 +4,10 @@ There the workers have no common state to validate or save.
 
 A stop, a save of `ModelCheckpoint` and a validation wait for the step's end. The script's own `trainer.save_checkpoint`
 writes at once; with FSDP it writes when the step's batches are computed, and a message says so.
+
+A `val_check_interval` that is a fraction may end between two batches; that validation comes one update later. An
+overridden `on_train_batch_end` of `ModelCheckpoint`, `Timer` or `SpikeDetection` runs only for a step's last batch.
+Both get a warning, and so does `should_stop` between two batches.
 """
 
 import math

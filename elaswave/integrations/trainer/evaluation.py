@@ -1,4 +1,9 @@
-"""An evaluation of a Trainer. Its own loop runs on every worker, and gets what all ranks have predicted in a round."""
+"""An evaluation of a Trainer. Its own loop runs on every worker, and gets what all ranks have predicted in a round.
+
+In `prediction_step`, the script sees the batch's rank and the true world size. Outside of a training, values pass
+through the host, and before the first training through the run folder. Where every worker computes all ranks there, a
+count outside of the Trainer's attributes has the batches of all ranks, and repeated ones again; a warning says so.
+"""
 
 import copy
 from collections import deque

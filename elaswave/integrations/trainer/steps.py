@@ -32,7 +32,7 @@ LOGGED_LOSS = Patch(
 
 READS_GRADIENTS = (
     ".grad is read within training_step, where it has only this batch's gradients, as any worker may compute any "
-    "batch. Those of the whole step are there in on_pre_optimizer_step; see docs/parity.md"
+    "batch. Those of the whole step are there in on_pre_optimizer_step; see docs/differences.md"
 )
 
 

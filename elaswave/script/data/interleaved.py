@@ -1,4 +1,7 @@
-"""The batches that a DataLoader makes of a stream of `datasets`, from a reader that can be resumed within a pass."""
+"""The batches that a DataLoader makes of a stream of `datasets`, from a reader that can be resumed within a pass.
+
+A new worker reads on from about 8 steps back, or from 8 batches of each loader process if that is more.
+"""
 
 import itertools
 import sys

@@ -6,6 +6,9 @@ a sampler without end, or with billions of samples, is read piece by piece.
 `shuffle=True` and the Trainer's sampler take 4 bytes per sample. Other samplers take 8, are stored in checkpoints, and
 are read once more when a worker joins. A sampler counts as endless if it has over 16 million samples, and over twice as
 many as its dataset. Without a length, half a million are enough.
+
+The sampler of a loader that a framework divides finds no process group, so that it can't divide the data a second time.
+One that asks `dist.is_initialized()` gets a warning.
 """
 
 import itertools
@@ -41,7 +44,7 @@ UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
 PIECE_INDICES = 1 << 14  # indices that are read at a time
 HIDDEN_GROUP = (
     "a sampler asks for the process group, and finds none, as the job divides its batches among the ranks. If it would "
-    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/loaders.md"
+    "divide or shuffle by rank, the ranks get other samples than with torchrun; see docs/parity.md#data"
 )
 
 

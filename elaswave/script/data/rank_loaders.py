@@ -2,6 +2,23 @@
 
 A worker reads only the loaders of the ranks whose batches it computes. When it takes over a rank, it makes that rank's
 loader, and brings it to the present batch.
+
+A script falls back at its start in these cases:
+
+- It has stored its rank earlier, so that the workers make different loaders for rank 0.
+- A loader begins with another batch each time that it is made, although the global generators are seeded.
+- The function that makes the loader, or the loader, calls a collective other than a barrier.
+
+If the loaders have no length, unequal numbers of batches show only at the epoch's end. Samples that the script's own
+sampler repeats to fill an epoch count, as under torchrun.
+
+The Trainer calls the loader's `set_epoch`, and Lightning and Fabric that of its `sampler`. A loader that a survivor
+makes lacks what hooks have changed in the first one, and a count of its own iterations. The survivor warns if that
+shows in the epoch's first batch. A replacement warns if the loader continues one iterator from epoch to epoch, as that
+of uni2ts does; it begins that iterator anew, as a resume under torchrun would.
+
+A subclass with its own `__iter__` is read from the start of the epoch, as every batch comes from that method. Its
+loader processes start anew in each epoch.
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,11 +47,11 @@ UNREPEATABLE = (
 )
 HAS_CHANGED = (
     "the script's loader has changed since it was made, and the one that this worker makes for rank {rank} lacks that "
-    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/loaders.md"
+    "change. From epoch {epoch} on, that rank may get other batches than without a failure; see docs/parity.md#data"
 )
 LACKS_EPOCHS = (
     "the script's loader carries a state from one epoch to the next, and this new worker has not read earlier ones. "
-    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/loaders.md"
+    "From epoch {epoch} on, rank {rank} may get other batches than without a failure; see docs/parity.md#data"
 )
 
 

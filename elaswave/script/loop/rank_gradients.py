@@ -1,4 +1,8 @@
-"""The gradients of one rank's batches in a step. They add up as floats, as with DistributedDataParallel."""
+"""The gradients of one rank's batches in a step. They add up as floats, as with DistributedDataParallel.
+
+Above 2^28 elements, a worker doesn't keep a step's gradients. If the scales of the exact sums then don't fit, that step
+is computed again, and a message says so.
+"""
 
 from collections.abc import Collection, Sequence
 

@@ -1,4 +1,11 @@
-"""The iteration of a loader that Accelerate or Fabric has prepared, to train or to evaluate."""
+"""The iteration of a loader that Accelerate or Fabric has prepared, to train or to evaluate.
+
+Until it is used, any prepared loader beside the one that trains counts as an evaluation loader. Where ranks are
+imitated, its `len()` before its first loop is one worker's share, although every worker will see all batches. So an
+unedited script that asks for it falls back, unless it asks directly in an f-string or under `torch.no_grad()`. If such
+a loop gathers, the workers still divide forward passes such as `model(**batch)`. A collective after the loop gets a
+warning, as a sum may count each batch once for every worker.
+"""
 
 import os
 from collections.abc import Callable, Iterator

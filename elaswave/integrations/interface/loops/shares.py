@@ -1,6 +1,15 @@
 """Decides where each rank gets its own share of a script's evaluation, and prepares the rank for it.
 
 Ranks with their own workers always do. Elsewhere, a script that imports its adapter gets all batches, as documented.
+
+A replacement begins an interrupted evaluation again. In the less common places, a failure has these effects:
+
+- Before the first training loop, on one node: collectives pass through the run folder. The others wait at the next one,
+  and the replacement repeats its share. A standby waits for its rank before that evaluation.
+- With a sharded model, within a step: the step is repeated.
+- With a sharded model, between loops or after the last: the job saves its last step, and restarts all workers from it.
+- After `end_training`: all workers restart if a collective lacks that rank. If only the end of the loop lacks it, the
+  job ends with an error.
 """
 
 from collections.abc import Callable, Iterator
