@@ -66,6 +66,7 @@ nav:
       - monitoring.md
       - troubleshooting.md
   - Understand:
+      - replacements.md
       - guarantees.md
       - benchmarks.md
   - Reference:
@@ -81,6 +82,5 @@ nav:
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
-      - ranks.md
       - extending.md
       - repository/tests/README.md

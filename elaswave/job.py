@@ -118,7 +118,7 @@ class Job(Handle, PipelineCalls, FormerNames):
         If it fails, another one takes over, so don't store the value.
 
         If the script reads it before its first batch, a failure of the main worker makes the others wait for one start
-        of the script: see docs/recovery.md#the-main-worker.
+        of the script: see docs/replacements.md#the-main-worker.
 
         Example:
             for step in job.steps(loader):

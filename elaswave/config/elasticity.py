@@ -107,9 +107,10 @@ class Elasticity(Section):
     """Collective backend: `links` (the built-in transport), `nccl` or `gloo`; `auto`: `nccl` if each worker has its own
     GPU, or else `links`. Results are bitwise identical. See [when to choose gloo](devices.md#when-to-choose-gloo)."""
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
-    """How new workers and resumed runs get the script's variables. `share` [replays](recovery.md#new-workers) the steps
-    that changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only reports
-    differences. `off` neither replays nor compares. `explicit` also [never inspects the script](patches.md#one-switch).
+    """How new workers and resumed runs get the script's variables. `share` [replays](replacements.md#new-workers) the
+    steps that changed more than values, and sends what differs. `replay` runs all steps. `name` runs all, and only
+    reports differences. `off` neither replays nor compares. `explicit` also
+    [never inspects the script](patches.md#one-switch).
     """
     recheck: Annotated[float, Field(ge=0, le=1, repr=False)] = 0.01
     """Share of batches that a second worker recomputes, to detect [silent data

@@ -27,7 +27,8 @@ These are for what must be known before a config is read. Set them for `torchrun
 - `ELASWAVE_RESUME_CHECK=0`: such a script may restart [without loading its
   checkpoint](unedited.md#the-check-after-a-restart).
 - `ELASWAVE_ATOMIC_SAVE=0`: its `torch.save` writes [in place](unedited.md#complete-files).
-- `ELASWAVE_REPLAY_EVERY_OPERATION=1`: a [replay](recovery.md#new-workers) runs all steps, and computes a batch in each.
+- `ELASWAVE_REPLAY_EVERY_OPERATION=1`: a [replay](replacements.md#new-workers) runs all steps, and computes a batch in
+  each.
 - `ELASWAVE_FORK_SERVER=0`: start an interpreter for every worker.
 - `ELASWAVE_FORCE_SUPERVISE=1`: keep torchrun's own agent, and give each worker a supervisor process.
 - `ELASWAVE_UNDERSTUDY_ON_HOST`: accepted, without effect.

@@ -73,7 +73,7 @@ def describe(finding: Finding, suspects: Sequence[WorkerProfile], others: Sequen
                 f"{who} with `{BURN_IN}`; earlier steps may be wrong, too"
             )
         case Cause.NEW_WORKER:
-            keep = ", see docs/recovery.md#new-workers" if this_worker.knows_rank else ": give that to job.keep"
+            keep = ", see docs/replacements.md#new-workers" if this_worker.knows_rank else ": give that to job.keep"
             return (
                 f"the new worker of {who} has other {what} than the older ones{where}. It doesn't join, and the others "
                 f"continue. Its script lacks something that theirs has got in the steps before{keep}. "

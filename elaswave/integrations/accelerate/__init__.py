@@ -89,7 +89,7 @@ class Accelerator(accelerate.Accelerator):
     """An `accelerate.Accelerator` that continues when workers fail.
 
     The survivors wait for a replacement, and finish the step with it. If none comes, they
-    [take over its batches](recovery.md#without-a-replacement) where the script's loop allows that.
+    [take over its batches](replacements.md#without-a-replacement) where the script's loop allows that.
 
     Create it on every worker.
 

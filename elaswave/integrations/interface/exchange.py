@@ -2,6 +2,14 @@
 
 Each function returns the values of the workers that are there, by rank; None if this process only follows the others,
 and can't know what they got. Nothing is pickled.
+
+Where the job waits for a replacement, a collective has all ranks. Elsewhere a value stands in for a missing rank's:
+
+- Between two batches of a step, as after `backward` with accumulation: the worker's own, and so for every other rank.
+- Between two steps, or after the training if the job can't restart: that of another rank.
+
+A message says so; in the second case only if the remaining workers differ in their values. After a training, a missing
+value is an error if the script has asked for its rank, as it may have divided its work.
 """
 
 import itertools

@@ -6,6 +6,10 @@ evaluation in rounds. Where ranks are imitated, the rest depends on where the sc
 - In a batch, the rank is the one that would have computed it, and collectives have all ranks: see `BatchCollectives`.
 - In a script's evaluation a worker has all batches, so it is the only process.
 - Elsewhere the main worker is rank 0, and collectives are served by the workers that are there.
+
+docs/parity.md#where-a-worker-is-not-one-rank lists where that happens without a failure. In a script's evaluation, the
+indices of the batches then count those of all ranks. Right after it, a collective may return only this worker's value,
+with a warning.
 """
 
 import os

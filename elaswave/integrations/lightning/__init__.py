@@ -1,7 +1,7 @@
 """Import this module on every worker, and pass `strategy="elaswave"` to Lightning's `Trainer` or `Fabric`.
 
 After a failure, the survivors wait for a replacement, and finish the step with it. Only if none comes do they
-[go on with fewer workers](recovery.md#without-a-replacement).
+[go on with fewer workers](replacements.md#without-a-replacement).
 
 Example:
     import lightning

@@ -62,7 +62,7 @@ FILTER_BYTES = 128 << 10
 WRITTEN_MAX = 1000  # paths that a checkpoint names
 SEES_PRESENT = (
     "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
-    "at another place than the others have; see docs/recovery.md#scripts-that-resume-by-themselves"
+    "at another place than the others have; see docs/replacements.md#scripts-that-resume-by-themselves"
 )
 
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 NAMED_MAX = 3
 SUMS_LACK = (
     "the job goes on without rank {ranks}, as {why}. Sums that the script keeps for each rank lack its batches; see "
-    "docs/recovery.md#without-a-replacement"
+    "docs/replacements.md#without-a-replacement"
 )
 ENDS_WITHOUT = "the training ends without the worker of rank {ranks}, so the rest of the script runs without it, too"
 

@@ -2,6 +2,8 @@
 
 While a replacement is coming, the job prefers a remedy with which no value stands in for that rank, and no worker acts
 for it.
+
+docs/replacements.md has the rule for users.
 """
 
 from enum import Enum, auto

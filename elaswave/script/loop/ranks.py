@@ -5,6 +5,16 @@ Survivors that come to a place where they need a missing rank wait there for its
 
 Compiled code that reads `dist.get_rank()` rules out that imitation. In a job that was started with fewer workers than
 ranks, such code is compiled again whenever its rank changes.
+
+The survivors go on until they need the failed rank: at a collective, at the end of a step's batches, at an evaluation
+of the Trainer or Lightning, where rank 0 is to save, or before the next step. `top` and the report show the wait. If
+the job has gathered too much since the safe point, it goes on as without a replacement.
+
+With the Trainer and Lightning, a replacement can't reach the survivors in two rare steps. They finish such a step as a
+job that has shrunk, and say so:
+
+- An optimizer, such as LBFGS, has called its closure before in that step.
+- The script has hooks between batches, and has changed the weights since the last step.
 """
 
 import math
@@ -45,7 +55,7 @@ OTHER_WEIGHTS = "hooks have changed the weights in this step, which a replacemen
 LEFT_OUT = "what only the main worker does after step {step} is left out, as its replacement has failed, too"
 IMITATED = (
     "the job goes on without {ranks}, as {why}. Until all ranks are back, sums that the script keeps for each rank "
-    "lack their batches{evaluations}; see docs/recovery.md#without-a-replacement"
+    "lack their batches{evaluations}; see docs/replacements.md#without-a-replacement"
 )
 
 

@@ -1,4 +1,18 @@
-"""Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank."""
+"""Pauses a step between its rounds, where a framework's loop calls hooks. A round has one batch of each rank.
+
+The Trainer's loop always has the substeps of one rank, so `on_substep_end` runs equally often on every worker. In a
+smaller job, a worker computes several batches of some rounds before that hook, and `.grad` there has the sum of all its
+batches so far.
+
+In a job that shrinks, a worker may compute a batch when the hooks after its round have already run. That batch still
+sees its own round: `sync_gradients`, `num_input_tokens_seen`, and the script's variables that only those hooks change.
+A variable that batches change, too, keeps its latest value, and a message names it. For this, a script with such a hook
+pays for a snapshot of its variables in each substep, and for one more copy of its unsharded gradients.
+
+The same holds for Lightning's `on_train_batch_start`, `on_train_batch_end`, and `optimizer_step` up to its closure.
+They get the worker's first batch of the round, or an earlier one if it has none. A worker without a batch in the first
+round computes one that doesn't count.
+"""
 
 import math
 from collections.abc import Iterator
@@ -21,7 +35,7 @@ if TYPE_CHECKING:
 END_OF_ROUND: Any = object()  # comes in place of a batch
 SEES_LATER_VALUES = (
     "a batch is computed after the hooks that follow it, and sees their changes of {paths}. If its loss depends on "
-    "these, the training differs from torchrun's; see docs/ranks.md#hooks-between-batches"
+    "these, the training differs from torchrun's; see docs/replacements.md#without-a-replacement"
 )
 CHANGES_GRADIENTS = (
     "changes the gradients of the batches so far, which are in the exact sums already",

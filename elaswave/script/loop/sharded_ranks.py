@@ -3,6 +3,18 @@
 No replacement can compute alone there. So the safe point always lies between two steps: a failure undoes the step, the
 survivors wait before it, and once all ranks are back, each worker takes the variables of the rank that it is now.
 Where the script can't be set back to that point, all workers restart from it.
+
+The variables of the safe point count together with the step's snapshot. A library's plain objects are restored like the
+script's own, and a message names one that can't be. A restart loses no step and changes no bit. These failures need
+one:
+
+- In a step of a loop that can't shrink, such as `range` with `next`; in a step that has advanced another iterator; or
+  in one after which the script leaves its loop. If no replacement comes, the job ends with the command that resumes.
+- Between two loops or after the last, if a collective follows. If no replacement comes, another rank's value stands in,
+  and a message says so; a job whose loop can't shrink ends.
+
+If no collective follows, the survivors wait before their next step. The replacement then gets their values of the
+variables that have changed since the loop, and a message names those that have differed between the ranks.
 """
 
 from collections.abc import Collection, Sequence
@@ -22,7 +34,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
 
-LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/ranks.md"
+LACKS = "the new rank {ranks} goes on without the failed worker's own {paths}; see docs/replacements.md"
 UNREPEATABLE = "a worker has failed in step {step} of a sharded model, which the script can't repeat, as {why}"
 IS_NEEDED = "a collective needs the values of a worker that has failed outside of the steps of a sharded model"
 

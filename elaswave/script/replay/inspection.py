@@ -260,7 +260,7 @@ class Inspector:
                 "no skips",
                 f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
                 "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
-                "use numbers, tensors, lists and dicts: see docs/recovery.md#new-workers",
+                "use numbers, tensors, lists and dicts: see docs/replacements.md#new-workers",
             )
 
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------

@@ -7,6 +7,13 @@ the results of their collectives from their log.
 
 The Trainer and Lightning have a state of their own, such as counters. A replacement goes on with what its replay has
 made of that, as the survivors' is of a later place, and gets theirs when it joins.
+
+Their hooks after the safe point find what the failed worker had: its variables, the norm of the gradients, and in
+Lightning's `on_train_batch_end` its batch and outputs. For a stream, that batch is another one. If a rank fails in
+their evaluation, the survivors restore the script's variables, and all ranks begin it again.
+
+The replay repeats only the steps since the last `inspection`, which are those of a few seconds, also in a loop that
+calls `next`. So the wait grows only with the number of past epochs.
 """
 
 import sys

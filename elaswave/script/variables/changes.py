@@ -316,7 +316,7 @@ class Changes:
             restored, different = ([*map(objects.readable, paths[:RECORDED_MAX])] for paths in (taken, lacking))
             recorder.emit(Variables, restored=restored, different=different)
         if warned_of:
-            remedy = "if the training needs any of it, see docs/recovery.md#new-workers"
+            remedy = "if the training needs any of it, see docs/replacements.md#new-workers"
             worker_log.warning(f"{who} keeps its own {format_paths(warned_of)}, which differ and aren't sent; {remedy}")
 
     def _is_equal(self, change: Change, value: Value) -> bool:

@@ -32,7 +32,7 @@ from elaswave.script.variables.objects import LONG_CONTAINER, Reached, Roots, is
 from elaswave.script.variables.values import PARTS_MAX
 
 REBOUND_BYTES_MAX = 16 << 10  # a larger tensor that each step binds anew is probably a batch
-REMEDY = "change them on all workers, see docs/recovery.md#the-main-worker"
+REMEDY = "change them on all workers, see docs/replacements.md#the-main-worker"
 
 
 class MainValues:

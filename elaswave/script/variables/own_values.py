@@ -1,4 +1,9 @@
-"""A rank's own variables: captured a few times in each step, so that its replacement can go on with them."""
+"""A rank's own variables: captured a few times in each step, so that its replacement can go on with them.
+
+These are numbers, strings, tensors and arrays, also within lists, dicts and objects. A library's plain object, such as
+a meter, counts like one of the script's own. So do the local variables of an installed toolkit that runs the loop, and
+the attributes of its trainer object.
+"""
 
 from collections.abc import Callable, Collection
 

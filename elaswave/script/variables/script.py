@@ -32,7 +32,7 @@ from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_s
 from elaswave.script.variables.values import Values
 from elaswave.state import states
 
-NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be put back; see docs/ranks.md"
+NOT_PUT_BACK = "the repeated step changes {paths} a second time, which can't be put back; see docs/replacements.md"
 
 
 class Script:
