@@ -7,6 +7,11 @@ training, and for tensors on the host, values pass through host memory.
 
 In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps, a
 gather of uneven parts does the same with a warning, and a broadcast raises an error.
+
+In a batch, `all_reduce`, `reduce` and `broadcast` take a tensor of more than 2^18 elements in slices, and need about
+three times its memory on any number of ranks. It must have the same size on all of them. Smaller tensors, subgroups,
+model-parallel groups, a job that has shrunk, and reductions outside of batches need up to three times the tensor for
+each rank.
 """
 
 import sys

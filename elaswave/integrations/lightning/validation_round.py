@@ -1,4 +1,18 @@
-"""One rank's validation or test of Lightning, which a worker can run for any rank, and more than once."""
+"""One rank's validation or test of Lightning, which a worker can run for any rank, and more than once.
+
+If a rank fails in a validation, all begin it again with the replacement. While a rank has no worker, its validation is
+run:
+
+- in `fit`, and with FSDP also after it, by a survivor after its own;
+- after `fit`, by every survivor, together with those of all other ranks;
+- before the first `fit`, by its replacement, for which the others wait. On several nodes every worker runs those of all
+  ranks, also without a failure, and a message says so.
+
+Between two passes, the module, the script's callbacks and its global variables are restored; a message names a changed
+tensor that is too large for that. What earlier passes print or write comes from guesses. Logged rows and
+`trainer.save_checkpoint` wait for the last pass. If a missing rank's loader has no `DistributedSampler`, that rank gets
+the survivor's loader, and a message says so. `on_validation_start` and `on_validation_end` run once on each worker.
+"""
 
 import copy
 import sys

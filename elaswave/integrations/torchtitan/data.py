@@ -6,6 +6,8 @@ only the loaders of its batches. So the samples and the checkpoints are those of
 The loaders' states are shared every 8 steps, so after a failure another worker continues reading. A loader with a very
 large state gets a warning, and reads more data again. At the end of finite data, torchtitan's loader may drop the rest
 of its last document when it resumes. With `validator.steps = -1`, a validation takes all batches of each loader.
+
+A worker sends 256 KiB of these states in a step, so a large state takes several steps.
 """
 
 import base64

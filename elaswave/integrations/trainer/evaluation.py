@@ -3,6 +3,10 @@
 In `prediction_step`, the script sees the batch's rank and the true world size. Outside of a training, values pass
 through the host, and before the first training through the run folder. Where every worker computes all ranks there, a
 count outside of the Trainer's attributes has the batches of all ranks, and repeated ones again; a warning says so.
+
+With more or fewer workers than ranks, a round takes passes. The Trainer's own loss needs one forward pass for each
+batch. Metrics that are gathered after it, as TRL's, need two, and so may `preprocess_logits_for_metrics` with batches
+of different widths. What a repeated batch has changed in the Trainer's attributes is restored.
 """
 
 import copy

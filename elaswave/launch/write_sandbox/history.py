@@ -25,6 +25,11 @@ found. Lookups, such as `exists`, and listings, such as `glob`, count separately
 The run folder keeps the checkpoint that the script has resumed from until the job ends. If the script removes that or
 renames another file over it, a hard link keeps it. If the script overwrites or moves it, or the run folder is on
 another file system, it is copied once. A step that writes no file costs nothing.
+
+Of what the setup itself creates, only folders without data are hidden. So a script that counts its own files, or
+folders that it renames into place, gets another number in a new worker. So may a child program, and a standby that
+looks before the first workers have begun to train. A folder that the setup has only filled, without a look at its
+files, is filled again in the sandbox. docs/limits.md has the other exceptions.
 """
 
 import ctypes

@@ -5,7 +5,8 @@ scales often don't fit in step 1, or when a gradient has grown more than 32 time
 gradients until the step's batches are done, and can sum them again.
 
 Above 2^28 elements, a worker doesn't keep a step's gradients. If the scales of the exact sums then don't fit, that step
-is computed again, and a message says so.
+is computed again, and a message says so. An unedited script of the Trainer or Lightning keeps its gradients within the
+same limit, unless its model is sharded on GPUs.
 """
 
 from collections.abc import Collection, Sequence

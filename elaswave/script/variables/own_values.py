@@ -3,6 +3,15 @@
 These are numbers, strings, tensors and arrays, also within lists, dicts and objects. A library's plain object, such as
 a meter, counts like one of the script's own. So do the local variables of an installed toolkit that runs the loop, and
 the attributes of its trainer object.
+
+docs/limits.md#a-ranks-variables lists what is not copied. A replacement names a library's object that was not copied if
+its attributes have changed; a change within its state in C is not seen. A large module that only this rank has starts
+over with its counters.
+
+Most variables are compared whole, also all layers of the script's own modules. A replacement names those that are too
+large for that in one message; within a library's object, only if that has changed on a survivor. Writes through
+`tensor.data` to a large tensor, or to a part of an object, may be found late. The message names such a tensor only if a
+survivor has also changed it, and no earlier change was found.
 """
 
 from collections.abc import Callable, Collection

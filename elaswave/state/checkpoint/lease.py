@@ -15,6 +15,9 @@ Scripts often list these folders, so the owner's file lies beside them, as in `.
 the folder is a mount point or its parent is read-only. A framework that is frozen in the midst of a save may finish the
 files of that save. Other paths that a script names, and the folders of scripts that fall back to restarts, have no
 owner.
+
+A thread of its own renews the file. Storage that stalls delays a job's start by 30 s, its end by 10 s, and no step. The
+job looks for a new owner right before it publishes or deletes; docs/limits.md has the gaps that remain.
 """
 
 import json

@@ -2,6 +2,13 @@
 
 As long as each rank has a worker, they exchange the values of collectives as they come. Otherwise all give that up, and
 each computes the remaining rounds alone.
+
+A Trainer's workers compute alone in these cases, and a message says so, except in the first:
+
+- A worker has failed after the training. Before it, the others wait for the replacement.
+- The job has several nodes, and has not trained yet.
+- A worker's values exceed 256 MB: in one round after the training, or in all before it.
+- The ranks differ in the order of their data, or read a stream with different seeds.
 """
 
 from collections import Counter
