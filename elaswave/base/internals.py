@@ -2,6 +2,12 @@
 
 Each engine and adapter checks its declaration before the first step. `tests/unit/test_internals.py` finds names that
 are missing here, and `docs/extending.md` says how to add one.
+
+`rewrites` also has the methods on whose order of calls our code relies. The fields of a `Patch` look like this:
+
+    reads:    "transformers.trainer:Trainer.{_evaluate, _tr_loss}"
+    since:    {"transformers.trainer:Trainer._initial_global_step": (5, 19)}
+    rewrites: {"transformers.trainer:Trainer._run_epoch": ("2db5a393",)}
 """
 
 from elaswave.base.patches import Patch

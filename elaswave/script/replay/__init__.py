@@ -21,4 +21,7 @@ resumed run replay at once. In a replay, the script gets:
 `time.sleep`, `torch.compile` and `optimizer.step()` are skipped. A new worker then joins between two steps, and gets
 what was given to `job.keep`. All other values are compared, and sent if they differ, such as an average of the weights.
 The events `replayed` and `variables` have the details.
+
+`inspection` decides by `variables/structure` which steps are skipped. Around a call of `next`, `variables/stack` finds
+the loops, `operands` reads them, and `counters` sets them.
 """
