@@ -58,8 +58,6 @@ nav:
       - unedited.md
       - fsdp.md
       - toolkits.md
-      - loaders.md
-      - evaluation.md
       - parity.md
   - Operate:
       - running.md
@@ -68,6 +66,7 @@ nav:
       - monitoring.md
       - troubleshooting.md
   - Understand:
+      - replacements.md
       - guarantees.md
       - benchmarks.md
   - Reference:
@@ -83,6 +82,5 @@ nav:
   - Develop:
       - repository/CONTRIBUTING.md
       - architecture.md
-      - ranks.md
       - extending.md
       - repository/tests/README.md

@@ -25,6 +25,11 @@ found. Lookups, such as `exists`, and listings, such as `glob`, count separately
 The run folder keeps the checkpoint that the script has resumed from until the job ends. If the script removes that or
 renames another file over it, a hard link keeps it. If the script overwrites or moves it, or the run folder is on
 another file system, it is copied once. A step that writes no file costs nothing.
+
+Of what the setup itself creates, only folders without data are hidden. So a script that counts its own files, or
+folders that it renames into place, gets another number in a new worker. So may a child program, and a standby that
+looks before the first workers have begun to train. A folder that the setup has only filled, without a look at its
+files, is filled again in the sandbox. docs/limits.md has the other exceptions.
 """
 
 import ctypes
@@ -62,7 +67,7 @@ FILTER_BYTES = 128 << 10
 WRITTEN_MAX = 1000  # paths that a checkpoint names
 SEES_PRESENT = (
     "a new worker finds the files that this job has written, as {why}. If the script resumes from them, it may begin "
-    "at another place than the others have; see docs/recovery.md#scripts-that-resume-by-themselves"
+    "at another place than the others have; see docs/replacements.md#scripts-that-resume-by-themselves"
 )
 
 
