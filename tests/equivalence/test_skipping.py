@@ -225,10 +225,7 @@ def test_a_replay_that_advances_outlasts_all_timeouts(new_job, tmp_path: Path):
 @pytest.mark.draw(1)
 @pytest.mark.parametrize("front_end", ["sharded", "lightning", "trainer"])
 def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, tmp_path: Path):
-    """With default bars, loggers and evaluations. A resumed run replaces two workers, and is resumed again.
-
-    The workers fail at a step's end: survivors that wait within a step can't inspect, and the clock decides the replay.
-    """
+    """With default bars, loggers and evaluations. A resumed run replaces two workers, and is resumed again."""
     base = {"ELASWAVE_WORKERS": "2", "ELASWAVE_SPARES": "1"}
 
     def run(name, **variables):
@@ -246,14 +243,15 @@ def test_each_front_end_replays_as_few_steps_late_as_early(front_end, new_job, t
 
     expected, replayed = run("healthy")
     assert (len(expected), len(set(expected)), replayed) == (2, 1, [])
-    (tmp_path / "faults.toml").write_text(fault([1], "commit", 99) + fault([1], "commit", 169))
+    (tmp_path / "faults.toml").write_text(fault([1], "forward", 100) + fault([1], "forward", 170))
     faults = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "101 171"}
     results, (early, _, early_worker, late_worker) = run("early", **resuming(tmp_path / "healthy", 90), **faults)
     assert results == expected
     results, (late, _) = run("late", **resuming(tmp_path / "early", 180))
     assert results == expected
     if not SEES_NEW_CODE:  # which may mark further steps
-        assert early == early_worker == late_worker == late <= 64
+        assert early == late <= 64
+        assert early_worker == late_worker <= early + 10  # survivors that wait within a step can't inspect
     assert max(late, late_worker) <= 150
 
 

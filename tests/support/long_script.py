@@ -10,6 +10,7 @@ import sys
 
 import torch
 from support.replaced import await_members
+from support.replay_cases import inspect_regularly
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, Subset
@@ -147,4 +148,5 @@ def with_trainer():
 
 FRONT_ENDS = {"sharded": sharded_loop, "lightning": with_lightning, "trainer": with_trainer}
 if __name__ == "__main__":
+    inspect_regularly(10)
     FRONT_ENDS[sys.argv[1]]()
