@@ -28,7 +28,7 @@ def run(case: dict, folder: Path, status=0, **variables: str) -> str:
     output = run_to_end(folder, case["workers"], [SCRIPT], variables, **options)
     story = f"{folder.name}: {case}\n{output}"
     assert not MISHAP.search(story), story
-    assert len([*folder.glob("died*")]) == len(case["kills"]), story
+    assert len({path.name for path in folder.rglob("died*")}) == len(case["kills"]), story
     return story
 
 

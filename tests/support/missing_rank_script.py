@@ -30,7 +30,7 @@ EPOCHS = 3
 
 
 def die_once(step, place, rank=lambda: dist.get_rank()):
-    marker = Path(f"died in step {step} {place}")
+    marker = Path("runs/latest" * (place == "standby"), f"died in step {step} {place}")  # a standby is in a sandbox
     calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, rank()]), None)
     if calls is not None and not marker.exists():
         marker.touch()
