@@ -1,6 +1,25 @@
 """Measures continual learning: what optimizers, elastic and binary weights keep of earlier tasks, and at what cost.
 
 Settings are tuned on other seeds than they are judged on, and differences are taken seed by seed.
+
+The manual also compares the ready configs `classp.toml` and `ewc.toml` with plain optimizers, on 360 held-out samples
+of each task. For each schedule, the plain optimizer is the best of five rates of SGD and four of AdamW, without weight
+decay, by the sum of both tasks' final accuracies with seeds 1 and 2. By the same rule, EWC's settings are the best of
+four, and CLASSP's threshold is the best power of ten from 1e-8 to 1e-3. To count the share of the 8,970 weights that
+CLASSP changes in a step, save this as `counted.py`:
+
+    from elaswave.lab.continual.classp import CLASSP
+
+    class Counted(CLASSP):
+        def update(self, weight, *others):
+            before = weight.clone()
+            super().update(weight, *others)
+            print(int((weight != before).sum()))
+
+Then run this command, which prints 0.23 for seed 7. `--optimizer.options.threshold=0.0` turns the threshold off.
+
+    python -m elaswave.train --config configs/train/classp.toml --optimizer.name=counted:Counted |
+        awk '{n += $1} END {print n / 560 / 8970}'
 """
 
 import argparse

@@ -1,6 +1,10 @@
 """Measures what failures cost the coordinator by the number of ranks, and whether healthy workers are expelled.
 
 The jobs are those of `light_nodes`.
+
+Much of the coordinator's processor time is for heartbeats: 0.13 of a core with 128 nodes, and 0.44 with 512. A new
+coordinator waits one and a half leases for the old one; with 512 nodes, that failover takes it 14 s of processor time.
+512 nodes on two cores need a longer lease, as each takes 40 ms to read the first view; 8 s is too short.
 """
 
 import json

@@ -2,6 +2,10 @@
 
 Every contender changes the same matrices and stops at the first step at which it knows all facts, so what they have
 forgotten is compared at equal accuracy. Settings are chosen on other seeds, other people and other text.
+
+Each step has all facts, and no dropout. The importances, and CLASSP's first sums, come from the same texts, which the
+model has written. A seed draws the facts and the adapters' first values. The held-out text comes with Python, so
+other releases of Python give other figures.
 """
 
 import copy
@@ -73,7 +77,12 @@ SETTINGS: Mapping[str, Setting] = {
     EWC_LORA: Setting(lr=3e-3, strength=3e5),
     "CLASSP": Setting(lr=0.03, is_classp=True),
 }
-"""The setting of each method that forgot least on seed 100 with `for_tuning`; docs/benchmarks.md lists the others."""
+"""The setting of each method that forgot least on seed 100 with `for_tuning`.
+
+There, plain LoRA's perplexity grew by 72 % at a rate of 0.001 and by 34 % at 0.0004. With EWC it grew by 120, 10 and
+3 % at strengths of 1e3, 3e4 and 3e5; 10 changed nothing, and at 3e6 two facts were missing after 60 steps. With CLASSP
+it grew by 10 % at a rate of 0.03, and at 0.1 by 12 %, or by 46 % with a threshold of 1e-6.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,6 +3,9 @@ images each in batches of 10, and a perceptron with two hidden layers of 100 (ht
 
 Online training, EWC and GEM have the settings of `run_experiments.sh` in
 https://github.com/facebookresearch/GradientEpisodicMemory, and show whether the protocol is repeated well enough.
+
+For the other methods, 8 to 14 settings each were tried on other seeds; `--draws N` tries more. Online EWC uses the
+exact Fisher information.
 """
 
 from abc import ABC, abstractmethod

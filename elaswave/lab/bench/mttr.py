@@ -6,6 +6,19 @@ All train the same and meet the same fault in the middle of a step, in turns. Th
 - the restart saves a checkpoint every step by default; DeepSpeed every tenth, as a kill then leaves a torn one.
 - the universal checkpoint is converted as soon as the job has ended; a person would take longer.
 - torchrun looks at its workers twice as often as its default.
+
+With `--sizes`, the time lost is the delay until the replacement has completed its first step, against healthy steps
+without extra checks. A size of 400 needs over 40 GB of memory. The seed puts three kills at 38, 95 and 93 % of a step,
+so their median is near the worst case for an engine that repeats the step. The time goes into the following:
+
+- Every replacement touches its memory for the first time: mostly 1.0 to 1.5 s per GB on a virtual Xeon.
+- A pipeline repeats the failed worker's batches, the reduction and the update, unless that worker had sent its
+  gradient.
+- In a script's own loop, the replacement replays on the survivors' cores; they complete up to two steps without it.
+- A sharded job waits for the replay, restores the shards and the script's values, and repeats the interrupted step.
+
+In the manual's runs with and without the shortcuts of CPUs, every check took a batch, and replays made all of FSDP2's
+copies. So the command may give somewhat less.
 """
 
 import argparse

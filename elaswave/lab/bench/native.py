@@ -8,6 +8,28 @@ recorded, and played back at the speeds that `--help` lists:
     elaswave bench native --model 7B --trainer                 # beside the stock Trainer
     elaswave bench native --model 8B --workers 64 --tp 4 --cp 2
     elaswave bench native --model 30B-A3B --workers 64 --ep 8  # a mixture of experts
+
+`METHOD` says what is recorded and what is modelled. `playback.setup.Speeds` has the rates and their sources. Further:
+
+- The stock Trainer runs without the small collectives in which it counts tokens.
+- A collective between hosts uses the network cards of its own workers: all cards, if all workers take part.
+  Exchanges take turns on the network, and on the links within a host; one within a host runs beside one over the
+  network. Sends reach the same rates as rings.
+- Python's time is the number of calls in the training's thread, on both sides. Garbage collection is left out.
+- Agreements cost their processor time, without the network's latency; see `simulator.agreement`.
+- With a mask, both sides compute all pairs of tokens, and cuDNN keeps its rates without a mask.
+- With tensor or expert parallelism, the plain side does what torchtitan does, over stock collectives. Both sides are a
+  plain loop, without torchtitan's trainer.
+
+Besides deterministic attention, these cause most of the overhead:
+
+- The host must hear the device before it votes. Until the next forward pass, the device then waits for five agreements
+  and for all Python, also that of clipping and of the optimizer, which plain torch hides.
+- Between nodes, exact sums take 8 bytes for each element instead of 4.
+- With tensor parallelism, NCCL only moves the addends of a sum, and their receiver adds them in order of rank. With one
+  sequence for eight GPUs, both sides wait for the host: use larger batches, or a lower degree.
+- With experts, the host confirms each exchange of token counts, so it waits for the device twice as often. With PCIe 4,
+  the step also waits for the snapshots, which otherwise travel during the next step's batches.
 """
 
 import argparse

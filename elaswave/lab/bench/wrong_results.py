@@ -1,4 +1,7 @@
-"""The part of `consistency` about faulty processors: how many are found and how soon, false alarms, and the cost."""
+"""The part of `consistency` about faulty processors: how many are found and how soon, false alarms, and the cost.
+
+The cost is the extra time of the checked steps in one run, times their default share.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

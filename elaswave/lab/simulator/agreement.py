@@ -1,4 +1,8 @@
-"""The time of an agreement by the number of workers, as measured by `elaswave bench native --measure-agreement`."""
+"""The time of an agreement by the number of workers, as measured by `elaswave bench native --measure-agreement`.
+
+The constants are medians of three runs. They give 0.9 ms for 8 workers, 1.8 for 64, 4.7 for 1,024 and 8.4 for 4,096.
+The simulator charges ElasWave two agreements in each step, and the other policies none.
+"""
 
 from elaswave.links.tree import CHILDREN_MAX
 
