@@ -31,6 +31,7 @@ def test_results_stay_on_the_host_until_they_are_handed_out():
             callback_handler=SimpleNamespace(on_prediction_step=None),
             _get_num_items_in_batch=None,
             model=model,
+            accelerator=SimpleNamespace(gather_for_metrics=None),
             args=SimpleNamespace(
                 device=job.device,
                 include_for_metrics=[],

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from support import pretended, warm
+from support.combinations import slow
 from support.torchrun_job import ROOT, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/missing_rank_script.py")
@@ -63,18 +64,14 @@ def histories_in(folder: Path) -> list[list[str]]:
     return [path.read_text().splitlines() for path in sorted(folder.glob("out/rank *"))]
 
 
-def only_slow(*values):
-    return pytest.param(*values, marks=pytest.mark.slow)
-
-
 @pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "is_sharded", "accumulation", "ranks"),
     [
         ("trainer", False, 2, (1, 0)),
         ("lightning", False, 2, (0, 1)),
-        only_slow("trainer", True, 2, (0, 1)),
-        only_slow("lightning", True, 1, (1, 0)),
+        slow("trainer", True, 2, (0, 1)),
+        slow("lightning", True, 1, (1, 0)),
     ],
 )
 def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank(
@@ -130,7 +127,7 @@ def test_a_stop_notice_in_an_evaluation_and_a_resume_leave_the_same_files(framew
 @pytest.mark.draw(1)
 @pytest.mark.parametrize(
     ("framework", "mishap"),
-    [("lightning", "7:chunk:0"), only_slow("trainer", "7:chunk:0"), only_slow("trainer", "7:before-vote:1")],
+    [("lightning", "7:chunk:0"), slow("trainer", "7:chunk:0"), slow("trainer", "7:before-vote:1")],
 )
 def test_each_rank_keeps_its_variables_if_the_step_before_is_computed_again(framework, mishap, tmp_path):
     case = {"framework": framework, "is_sharded": True, "workers": 3}

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.agents import COLD
+from support.combinations import slow
 from support.lazy import needs
 from support.torchrun_job import run_to_end
 from support.training import ROOT, MiniJob, Starter, warm_starter
@@ -132,17 +133,12 @@ AVERAGE = "shard = model.stem.weight.{}.detach(); self.held['mean'] = self.held.
     ("during", "named"),
     [
         (AVERAGE.format("to_local()"), "mean.*shape of this worker's shard"),
-        *(
-            pytest.param(*case, marks=pytest.mark.slow)
-            for case in (
-                (AVERAGE.format("ds_tensor"), "mean.*shape of this worker's shard"),
-                ("trainer.deepspeed.save_checkpoint('x')", "engine.save_checkpoint"),
-                ("trainer.deepspeed.offload_states()", "engine.offload_states"),
-                ("zero.Init()", "zero.Init"),
-                ("model.head.weight.ds_process_group", "ds_process_group"),
-                ("zero.GatheredParameters(model.head.weight, modifier_rank=1).__enter__()", "modifier_rank = 1"),
-            )
-        ),
+        slow(AVERAGE.format("ds_tensor"), "mean.*shape of this worker's shard"),
+        slow("trainer.deepspeed.save_checkpoint('x')", "engine.save_checkpoint"),
+        slow("trainer.deepspeed.offload_states()", "engine.offload_states"),
+        slow("zero.Init()", "zero.Init"),
+        slow("model.head.weight.ds_process_group", "ds_process_group"),
+        slow("zero.GatheredParameters(model.head.weight, modifier_rank=1).__enter__()", "modifier_rank = 1"),
     ],
 )
 def test_what_is_not_elastic_is_named_in_the_first_steps(during, named, warm: Starter, tmp_path: Path):
