@@ -19,7 +19,7 @@ TEMPLATE = """\
 import array, collections, copy, ctypes, dataclasses, functools, hashlib, itertools, os, queue, random, sqlite3
 import numpy as np, torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, random_split
 import elaswave as ew
 torch.manual_seed(0)
 x = torch.randn(48, 8)

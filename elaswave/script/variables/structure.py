@@ -300,8 +300,8 @@ def _inner_state(thing: Any, seen: Seen, depth: int = INNER_DEPTH) -> Any:
         return None
     if not depth or issubclass(kind, (type, types.ModuleType)) or is_named_in(INERT, kind):
         return id(thing)
-    if issubclass(kind, rng.GENERATOR_TYPES):
-        return rng.state_text(thing) if has_state(thing) else None
+    if issubclass(kind, rng.GENERATOR_TYPES):  # the job seeds the global ones, which `random_split` has as a default
+        return rng.state_text(thing) if has_state(thing) and thing not in rng.GLOBAL_GENERATORS else None
     if issubclass(kind, IOBase) and not _is_readable(thing):  # what is only written can't change the training
         return None
     if kind is types.GeneratorType:
