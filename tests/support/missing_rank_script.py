@@ -287,7 +287,7 @@ def with_lightning():
     )
     trainer.fit(Module(), DataLoader(samples(STEPS * CASE.accumulation), ROWS), DataLoader(samples(3), ROWS))
     if not CASE.is_sharded:
-        trainer.lightning_module.history.note(trainer.lightning_module.net.last.bias.item())
+        trainer.lightning_module.history.note(trainer.lightning_module.net.last.bias.item(), trainer.current_epoch)
         trainer.predict(
             dataloaders=DataLoader(samples(2), ROWS), ckpt_path=min(Path("../healthy/out").glob("epoch=0*"))
         )

@@ -169,6 +169,14 @@ class Progress:
                 why = "change it only by values that are the same on all, not by single batches"
                 raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
 
+    def reopen_last_epoch(self) -> None:
+        """Take back the last epoch's end from a finished training's state, as this Trainer is about to run that end."""
+        epochs = self._trainer.fit_loop.epoch_progress
+        saved = self._pending_loop_state.get("epoch_progress", {}).get("current")
+        if saved and saved["processed"] == saved["started"] == epochs.current.started:
+            for counters in (epochs.total, epochs.current):
+                counters.processed = counters.completed = counters.started - 1
+
     def resume(self) -> None:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
         fit = self._trainer.fit_loop

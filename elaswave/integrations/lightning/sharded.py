@@ -272,8 +272,7 @@ class RepeatingStepLoader(StepLoader):
         if step.number not in self._beginnings:
             return False
         assert self._progress is not None
-        counters, _ = self._beginnings[step.number]
-        self._progress.load_state_dict(copy.deepcopy(counters))
+        self._progress.load_state_dict(copy.deepcopy(self._beginnings[step.number][0]))
         return True
 
     def _undo_next_step(self) -> None:

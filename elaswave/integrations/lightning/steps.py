@@ -67,6 +67,7 @@ class StepLoader:
         while True:
             self._progress.is_running = True
             if (step := self._take_step()) is None:
+                self._progress.reopen_last_epoch()
                 return
             yield from self._strategy.slots.batches_of(step, ends_data=step.ends_epoch and self.epoch.length is None)
             if step.ends_epoch:
