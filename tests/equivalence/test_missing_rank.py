@@ -95,7 +95,7 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
 
 
 @pytest.mark.slow
-@pytest.mark.draw(1, each="program")
+@pytest.mark.draw(1, each="program", always=["accelerate-1"])
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("program", ["trainer", "lightning", "accelerate", "own_loop", "trainer fsdp"])
 def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
@@ -103,7 +103,8 @@ def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
     draw = random.Random(f"{program} {seed}")
     workers = 3 if program == "own_loop" else 2 + seed % 2  # its steps are so short that two kills may overlap
     case = {"framework": program.split()[0], "is_sharded": "fsdp" in program, "workers": workers}
-    places = [(1, "batch"), (4, draw.choice(["batch", "evaluation"])), (8, "evaluation"), (12, "batch")]
+    late = "save" if program == "accelerate" else "evaluation"
+    places = [(1, "batch"), (4, draw.choice(["batch", "evaluation"])), (8, late), (12, "batch")]
     ranks = (draw.randrange(2) * draw.randrange(1, workers) for _ in places)
     kills = [(*place, rank, int(CALLS_MAX * draw.random() ** 2)) for place, rank in zip(places, ranks, strict=True)]
     standbys = seed // 2 % 2

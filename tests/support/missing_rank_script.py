@@ -177,6 +177,7 @@ def with_accelerate():
             die_once(step, "evaluation")
             history.note(accelerator.gather_for_metrics(batch["x"] + net.last.bias).tolist())
         history.end_epoch()
+        die_once(step, "save")
         accelerator.save_state(f"out/epoch {epoch}")
     accelerator.end_training()
     history.write()

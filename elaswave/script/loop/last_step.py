@@ -76,10 +76,9 @@ class LastStep:
 
     def for_checkpoint(self, state: dict[str, Any]) -> dict[str, Any]:
         """Return a checkpoint's content, given the loop's present `state`; what was kept takes the place of that."""
-        loop = self._loop
-        pairs = zip(loop.kept.objects, state["kept"], strict=True)
+        pairs = zip(self._loop.kept.objects, state["kept"], strict=True)
         kept = [self._object_states.get(id(kept_object), present) for kept_object, present in pairs]
-        return state | {"kept": kept} | (self.script_state or script_state_of(loop))
+        return state | {"kept": kept} | (self.script_state or script_state_of(self._loop))
 
     def save(self) -> None:
         """Write the checkpoint of the last step, unless the script has changed the weights since the training."""
@@ -116,12 +115,11 @@ def restart_from_last_step(loop: "Loop | None", why: str, gather: Callable[[Any]
     remedy = choose_remedy(is_coming=all(are_coming), can_wait=False, can_restart=all(can_restart), can_shrink=True)
     if loop is None or remedy is not Remedy.RESTART:
         return
-    member = loop.member
     if worker_ids[0] == loop.workers.own_id:
         loop.late_refusal.write_checkpoint()
     gather("waits for the checkpoint")
-    if all(gather(member.restart.finds_last_step)):
-        member.restart.go_back(why + RUNS_AGAIN, error_after_saving(member, why))
+    if all(gather(loop.member.restart.finds_last_step)):
+        loop.member.restart.go_back(why + RUNS_AGAIN, error_after_saving(loop.member, why))
 
 
 def _are_all_coming(loop: "Loop") -> bool:

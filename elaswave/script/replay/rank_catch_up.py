@@ -118,6 +118,7 @@ class RankCatchUp:
             "gradients": [parameter.grad for parameter in loop.kept.parameters()] if is_in_tail else None,
             "copies": loop.ranks.step_copies.of_safe_point(),
             "trackers": loop.trackers.run_ids,
+            "exponents": loop.gradients.exponents,
         }
 
     # -- the side of the replacement ---------------------------------------------------------------------------
@@ -288,6 +289,7 @@ class RankCatchUp:
         self._norms = [*package["norms"]]
         self._has_passed_update = loop.kind.is_of_framework  # its survivors keep no values from before the update
         self._has_evaluated = False
+        loop.gradients.resume(place["exponents"])  # the script may write a checkpoint before it joins
         self._take_gradients(place)
         self._take_values(package)
         loop.ranks.snapshots.schedules.restore(package["schedules"])

@@ -206,7 +206,8 @@ class ReplayedSteps:
         loop = self._loop
         loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
-            loop.move_to(step.number, next_batch=step._next_batch)
+            is_epoch_over = step.ends_epoch and not loop.batches.stream  # which a later loop may read on
+            loop.move_to(step.number, next_batch=(step.epoch + 1, 0) if is_epoch_over else step._next_batch)
             loop.member.loss = step.means.get("loss", math.nan)
 
     # -- within a step -------------------------------------------------------------------------------------------
