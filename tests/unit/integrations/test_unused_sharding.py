@@ -9,7 +9,6 @@ from torch.utils.data import DataLoader
 from elaswave.engines import selection
 from elaswave.integrations.interface import launched
 from elaswave.job import loop_of
-from elaswave.script.replay.inspection import Inspector
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 transformers, lightning = Lazy("transformers"), Lazy("lightning")
@@ -46,8 +45,6 @@ def under_lightning(job, folder):
 
 @pytest.mark.parametrize("train", [under_transformers, under_lightning])
 def test_the_loop_that_trains_is_the_one_that_was_set_up(train, tmp_path, monkeypatch):
-    set_up = []
-    monkeypatch.setattr(Inspector, "follow_framework", lambda inspector, *_: set_up.append(inspector))
     monkeypatch.setattr(selection, "_knows_fully_shard", lambda: True)
     selection.sharded_engine()  # imports FSDP
     with launched.join(3) as job:
@@ -55,7 +52,8 @@ def test_the_loop_that_trains_is_the_one_that_was_set_up(train, tmp_path, monkey
         assert not loop_of(job).engine.computes_alone
         train(job, str(tmp_path))
         assert loop_of(job).engine.computes_alone
-        assert (set_up, loop_of(job).engine.on_stop) == ([loop_of(job).inspector], str)
+        assert loop_of(job).kind.is_of_framework
+        assert loop_of(job).engine.on_stop is str
 
 
 def test_the_first_epoch_of_accelerate_knows_how_many_workers_the_script_expects(monkeypatch):

@@ -654,6 +654,7 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
     monkeypatch.setattr(rank_snapshots, "DELETED_PATHS_MAX", 5)
     own, neighbour = ranks = [Rank(losses={}, seen=None) for _ in range(2)]
     snapshots = rank_snapshots.RankSnapshots(SimpleNamespace(script=SimpleNamespace(own_values=own.values)))
+    snapshots.schedules = SimpleNamespace(note=list)
     ring = neighbour_notes.Neighbours([1], [1])
     for step in range(40):
         for number, rank in enumerate(ranks):
@@ -661,8 +662,8 @@ def test_the_paths_in_which_ranks_differ_do_not_grow_with_the_steps(monkeypatch)
             rank.script.losses.clear()
             rank.script.losses[step] = torch.tensor(float(number))
         note = neighbour_notes.joined(b"", neighbour_notes.joined(b"", neighbour.send()))
-        pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
-        snapshots._commit_variables(pending)
+        snapshots._pending = rank_snapshots.Pending(None, own.values.capture(), b"", ring, [1], [True, True], {1: note})
+        snapshots.commit()
     assert snapshots.differing == {"seen", *(f"losses[{step}]" for step in range(34, 40))}
 
 
