@@ -20,7 +20,7 @@ from elaswave.base.log import worker_log
 from elaswave.script.variables import objects
 from elaswave.script.variables.changes import format_paths, within
 from elaswave.script.variables.objects import Roots
-from elaswave.script.variables.own_values import values_of
+from elaswave.script.variables.own_values import as_bytes, as_tensor, values_of
 from elaswave.state import rng, states
 
 STEP = re.compile(r"\.?(\w+)|'s (\w+)|\[((?:'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|[^\]'\"])*)\]")
@@ -37,9 +37,9 @@ def variables_by_rank(of_all: Sequence[str], of_some: Sequence[str], parts: Sequ
     """
     by_rank = dict[int, torch.Tensor]()
     for rank, (_, data, *_) in enumerate(sorted(parts, key=lambda part: part[0])):
-        values = values_of(data.numpy().tobytes())
+        values = values_of(as_bytes(data))
         values.records = {path: values.records[path] for path in within(values.records, {*of_all, *of_some})}
-        by_rank[rank] = torch.frombuffer(bytearray(values.encode()), dtype=torch.uint8)
+        by_rank[rank] = as_tensor(values.encode())
     return by_rank
 
 

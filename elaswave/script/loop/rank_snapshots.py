@@ -23,7 +23,7 @@ from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
 from elaswave.script.loop.variable_samples import VariableSamples
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import Capture, RankValues, values_of
+from elaswave.script.variables.own_values import Capture, RankValues, as_bytes, as_tensor, values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -492,11 +492,3 @@ class RankSnapshots:
     def stored_paths(self) -> set[str]:
         """Return the paths of the variables that `for_checkpoint` has of any rank."""
         return {path for stored in self.for_checkpoint.values() for path in values_of(as_bytes(stored)).paths}
-
-
-def as_tensor(data: bytes) -> torch.Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
-
-
-def as_bytes(tensor: torch.Tensor) -> bytes:
-    return tensor.numpy().tobytes()

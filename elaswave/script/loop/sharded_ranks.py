@@ -25,9 +25,9 @@ from elaswave.base.log import worker_log
 from elaswave.launch.worker.arrival import launched_workers
 from elaswave.script.loop.missing_rank import Remedy, choose_remedy
 from elaswave.script.loop.neighbour_notes import Row
-from elaswave.script.loop.rank_snapshots import Meeting, as_bytes
+from elaswave.script.loop.rank_snapshots import Meeting
 from elaswave.script.variables.changes import format_paths
-from elaswave.script.variables.own_values import Capture, values_of
+from elaswave.script.variables.own_values import Capture, as_bytes, values_of
 from elaswave.state import states
 
 if TYPE_CHECKING:

@@ -31,13 +31,13 @@ from elaswave.base.log import worker_log
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.script.loop.passes import copy_of
-from elaswave.script.loop.rank_snapshots import Meeting, SafePoint, as_bytes
+from elaswave.script.loop.rank_snapshots import Meeting, SafePoint
 from elaswave.script.loop.succession import as_successor
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.library_objects import has_variables_of_script
 from elaswave.script.variables.objects import running_frames
-from elaswave.script.variables.own_values import values_of
+from elaswave.script.variables.own_values import as_bytes, values_of
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import states
 

@@ -150,3 +150,11 @@ class OwnValues:
         # Of several paths to an object, another may be the first here.
         fitting = self._watch.take_charge_of(self.committed.records)
         self._outbox.pending |= dict.fromkeys(self.committed.records.keys() - present.paths - fitting)
+
+
+def as_tensor(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def as_bytes(tensor: torch.Tensor) -> bytes:
+    return tensor.numpy().tobytes()
