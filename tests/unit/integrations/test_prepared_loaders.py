@@ -50,6 +50,8 @@ def test_the_group_keeps_torchs_contract_or_refuses(accelerator, tmp_path):
         dist.all_gather_object([None, None], {"size": os.terminal_size((1, 2))})
     with pytest.raises(NotElastic, match="no_dist"):
         dcp.save({"own": tensor}, checkpoint_id=tmp_path)
+    with pytest.warns(UserWarning, match="single process"):
+        dcp.async_save({"own": tensor}, checkpoint_id=tmp_path, no_dist=True).result()
 
 
 @pytest.mark.parametrize("is_seedable", [False, True])
