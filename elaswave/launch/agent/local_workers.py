@@ -132,7 +132,10 @@ class LocalWorkers:
 
     def _show_wait_notice(self) -> None:
         service = self.ranks.service
-        line = self._wait_notice.next_line(SYSTEM.monotonic(), service.view, service.waits_for)
+        view = service.view
+        if view and view.paused and {rank.process.worker_id for rank in self.ranks.active} - {*view.worker_ids()}:
+            return  # this node is starting workers, so the user needn't
+        line = self._wait_notice.next_line(SYSTEM.monotonic(), view, service.waits_for)
         if line and self.rounds.needs_job:
             agent_log.warning("%s", line)
 
