@@ -151,6 +151,11 @@ class Runtime:
         return self._loop.is_catching_up
 
     @property
+    def is_before_update(self) -> bool:
+        """Whether a step has begun in which the optimizer has not stepped yet."""
+        return self._loop.present_step is not None and not self._loop.has_updated_in_step
+
+    @property
     def has_begun_with_all(self) -> bool:
         """Whether this worker has begun the training together with the others, so that all are at the same line.
 

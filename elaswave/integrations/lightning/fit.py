@@ -153,6 +153,7 @@ class Fit:
         self._runtime.follow_monitors(steering_metrics(trainer))
         module.log = in_place_of(module, "log", step_log.log)
         strategy.slots = Slots(trainer, self._runtime, strategy.workers, step_log, rows)
+        progress.rewind = strategy.slots.rewind
         self._until_teardown.enter_context(strategy.slots.installed())
         self._until_teardown.enter_context(keeping_steps_whole(trainer))
         self._runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)

@@ -42,6 +42,7 @@ class Progress:
     Attributes:
         is_running: whether the Trainer has asked for a step. Before that, it has no state to share.
         before_loading: called before a state is loaded.
+        rewind: `Slots.rewind`. The state may be saved after the Trainer's teardown, if an error has ended its `fit`.
     """
 
     def __init__(self, trainer: Any, *, is_sharded: bool = False) -> None:
@@ -50,6 +51,7 @@ class Progress:
         self._is_sharded = is_sharded  # sharded weights can't be recognized by their address, and no hook swaps them
         self.is_running = False
         self.before_loading: Callable[[], None] = lambda: None
+        self.rewind: Callable[[dict[str, Any]], None] = lambda _: None
         self._pending_loop_state = dict[str, Any]()
         self._unsendable_parts = set[str]()
         self._loaded_state: dict[str, Any] = {"inside": False}
@@ -70,8 +72,7 @@ class Progress:
         """Return the state of the fit loop and of the monitors; `inside` marks it as that of a running Trainer."""
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
-        if (slots := self._trainer.strategy.slots) is not None:
-            slots.rewind(loops)
+        self.rewind(loops)
         return {"inside": True, "loops": loops, COUNTS_BATCHES_KEY: True} | self._monitors.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -123,8 +123,12 @@ class Slots:
         return self.step is not None and not self._is_summed
 
     def rewind(self, loop_state: dict[str, Any]) -> None:
-        """Set the counters in the fit loop's state to the step's start, if it is taken within the step's batches."""
-        if self.is_within_batches:
+        """Set the counters in the fit loop's state to the step's start, if that step doesn't count yet.
+
+        That is so within the step's batches, and after an error that has come before the update.
+        """
+        has_no_update = self._trainer.interrupted and self.step is not None and self._runtime.is_before_update
+        if self.is_within_batches or has_no_update:
             loop_state.update(copy.deepcopy(self._progress_before_step))
 
     @property
