@@ -409,6 +409,8 @@ class Elastic(_AnyTrainer):
                 self.__begin_again(self.__next_step, trial, ignore_keys_for_eval)
             elif self.__precedes_epoch(step) or self.control.should_training_stop:
                 return
+        if self.control.should_training_stop:  # a run has resumed after its last step, and the epoch's end
+            return
         # The job has ended its steps within an epoch.
         self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
         norm, rate = self.__progress.last_update

@@ -142,7 +142,7 @@ def test_each_rank_reads_its_own_stream_and_a_trainer_with_one_device_tests_alon
 COUNTING = """
 import json, os, signal, torch
 from pathlib import Path
-from transformers import Trainer, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 def say(key, value):
     os.write(1, f"RESULT {key} = {json.dumps(value)};\\n".encode())
@@ -160,15 +160,18 @@ class Counting(Trainer):
         seen.append(self.accelerator.gather(inputs["x"].sum()).tolist())
         return super().prediction_step(model, inputs, *more, **options)
 
-seen = []
+class Ends(TrainerCallback):
+    on_epoch_end = on_train_end = lambda *_, **__: ends.append(len(ends))
+
+seen, ends = [], []
 torch.manual_seed(0)
 rows = [{"x": x, "labels": x[:1]} for x in torch.randn(11, 4)]
 sizes = {"per_device_train_batch_size": 2, "per_device_eval_batch_size": 2, "max_steps": 2}
 arguments = TrainingArguments("out", eval_strategy="steps", eval_steps=1, save_strategy="no", use_cpu=True, **sizes)
-trainer = Counting(Model(4, 1), arguments, train_dataset=rows[:1] * 12, eval_dataset=rows)
+trainer = Counting(Model(4, 1), arguments, train_dataset=rows[:1] * 12, eval_dataset=rows, callbacks=[Ends])
 numbers = [trainer.evaluate()["eval_loss"], trainer.accelerator.distributed_type == "MULTI_CPU"]
 trainer.train()
-numbers += [trainer.evaluate()["eval_loss"], trainer.predict(rows).predictions.tolist()]
+numbers += [trainer.evaluate()["eval_loss"], trainer.predict(rows).predictions.tolist(), ends]
 say(f"seen by {arguments.process_index}", seen)
 if trainer.is_world_process_zero():
     say("numbers", numbers)
@@ -196,7 +199,7 @@ def test_a_trainer_repeats_no_batch_of_an_evaluation_before_in_or_after_its_trai
 @pytest.mark.parametrize("kill", ["1:1", "0:7", "2:9"])
 def test_a_kill_in_an_evaluation_outside_of_a_trainers_training_changes_no_number(kill, counting, tmp_path):
     script, stock = counting
-    check(run(tmp_path, script, DIE=kill), {"numbers": stock["numbers"]})
+    check(run(tmp_path, script, DIE=kill), stock)
 
 
 STREAM = """

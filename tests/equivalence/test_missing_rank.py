@@ -15,7 +15,9 @@ from support.torchrun_job import ROOT, run_to_end
 
 SCRIPT = str(ROOT / "tests/support/missing_rank_script.py")
 TIMEOUT_S = 150
-MISHAP = re.compile("as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged")
+MISHAP = re.compile(
+    "as under torchrun|lack(?! what the steps)|goes on without|new worker has failed|diverged|only one rank"
+)
 CALLS_MAX = 30_000  # and returns
 OF_PROCESS = re.compile(r"runtime|per_second|/|^(run|attempt)$")  # times, paths and names
 
@@ -23,13 +25,13 @@ pytestmark = pytest.mark.timeout(3 * TIMEOUT_S)
 
 
 def run(case: dict, folder: Path, status=0, **variables: str) -> str:
-    case = {"is_sharded": False, "accumulation": 1, "kills": [], "notice": False} | case
+    case = {"is_sharded": False, "accumulation": 1, "kills": [], "how": "kill"} | case
     variables |= {"CASE": json.dumps(case), "ELASWAVE_FORK_SERVER": "1"}
     options = {"timeout_s": TIMEOUT_S, "launcher": warm.TORCHRUN_FRAMEWORKS, "status": status}
     output = run_to_end(folder, case["workers"], [SCRIPT], variables, **options)
     story = f"{folder.name}: {case}\n{output}"
-    assert not MISHAP.search(story), story
-    assert len({path.name for path in folder.rglob("died*")}) == len(case["kills"]), story
+    assert status == 1 or not MISHAP.search(story), story
+    assert len({path.name for path in folder.rglob("died*")}) == len({kill[:2] for kill in case["kills"]}), story
     return story
 
 
@@ -80,7 +82,8 @@ def test_kills_leave_the_same_files_and_a_resume_has_the_variables_of_every_rank
     case = {"framework": framework, "is_sharded": is_sharded, "workers": 2, "accumulation": accumulation}
     places = [(2, "head"), (3, "update"), (4, "evaluation"), (6, "behind"), (7, "batch"), (12, "behind")]
     kills = [(*place, rank, 0) for place, rank in zip(places, cycle(ranks))]
-    last = "after" if framework == "trainer" else "prediction"
+    last = "test" if framework == "trainer" else "prediction"
+    kills += [(0, "start", ranks[0], 0)]
     kills += [] if is_sharded else [(1, "batch", ranks[1], 0), (8, "save", 0, 0), (12, last, ranks[0], 0)]
     saving = "killed" if framework == "trainer" else "healthy"  # the other restarts although it has no checkpoints
     settings = {"killed": "", "healthy": "", saving: "--checkpoint.every_steps=10 --checkpoint.keep=9"}
@@ -119,10 +122,22 @@ def test_kills_at_random_moments_leave_the_same_files(program, seed, tmp_path):
 def test_a_stop_notice_in_an_evaluation_and_a_resume_leave_the_same_files(framework, tmp_path):
     case = {"framework": framework, "workers": 2}
     run(case, tmp_path / "healthy")
-    case |= {"kills": [(4, "evaluation", 1, 0)], "notice": True}
+    case |= {"kills": [(4, "evaluation", 1, 0)], "how": "notice"}
     saving = {"ELASWAVE_SETTINGS": "--checkpoint.every_steps=99 --checkpoint.resume=auto"}
     run(case, tmp_path / "killed", 128 + signal.SIGTERM, **saving)
     check_files(tmp_path, run(case, tmp_path / "killed", **saving))
+
+
+@pytest.mark.slow
+@pytest.mark.draw(1)
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
+@pytest.mark.parametrize("ranks", [[1], [0, 1, 2]])
+def test_the_checkpoint_after_an_error_of_the_script_has_the_variables_of_every_rank(framework, ranks, tmp_path):
+    case = {"framework": framework, "workers": 3}
+    run(case, tmp_path / "healthy")
+    run(case | {"kills": [(11, "batch", rank, 0) for rank in ranks], "how": "error"}, tmp_path / "killed", 1)
+    story = run(case, tmp_path / "resumed", ELASWAVE_SETTINGS=f"--checkpoint.resume={min(tmp_path.rglob('step-*'))}")
+    assert histories_in(tmp_path / "resumed") == histories_in(tmp_path / "healthy") != [], story
 
 
 @pytest.mark.draw(1)

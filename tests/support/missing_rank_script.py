@@ -1,7 +1,7 @@
 """An unedited script in which each rank has a history of its own, and writes it in the end.
 
 The variable CASE says in what framework, and has `kills`: a step, place and rank, and the number of further calls after
-which that worker kills itself once. With `notice`, its launcher is told to stop instead.
+which that worker kills itself once. With `how`, it tells its launcher to stop instead, or raises an error each time.
 """
 
 import ctypes
@@ -32,14 +32,21 @@ EPOCHS = 3
 def die_once(step, place, rank=lambda: dist.get_rank()):
     marker = Path("runs/latest" * (place == "standby"), f"died in step {step} {place}")  # a standby is in a sandbox
     calls = next((iter(range(kill[3])) for kill in CASE.kills if kill[:3] == [step, place, rank()]), None)
-    if calls is not None and not marker.exists():
+    if calls is not None and (CASE.how == "error" or not marker.exists()):
         marker.touch()
-        if CASE.notice:
+        assert CASE.how != "error"
+        if CASE.how == "notice":
             os.kill(os.getppid(), signal.SIGTERM)
             member = sys.modules["elaswave.integrations.interface.launched"].role.job.member
             member.mesh.wait(lambda: member.client.is_leaving)
         else:
             sys.setprofile(lambda *_: next(calls, None) is None and os.kill(os.getpid(), signal.SIGKILL))
+
+
+def die_when_the_job_has_formed():
+    boundaries = import_module("elaswave.script.loop.boundaries").Boundaries
+    begin = boundaries.begin_training
+    boundaries.begin_training = lambda self: begin(self) or die_once(0, "start", lambda: self._member.rank)
 
 
 class Block(torch.nn.Linear):
@@ -106,7 +113,7 @@ def with_trainer():
             if model.training:
                 die_once(self.state.global_step + 1, "batch")
             elif inputs["x"][0] >= CASE.workers * ROWS:
-                die_once(self.state.global_step, "evaluation")
+                die_once(self.state.global_step, "evaluation" if self.is_in_train else "test")
             loss = model(inputs["x"])
             return (loss, {"logits": inputs["x"]}) if return_outputs else loss
 
@@ -131,6 +138,9 @@ def with_trainer():
         def on_epoch_end(self, args, state, control, **_):
             trainer.history.end_epoch()
 
+        def on_train_end(self, args, state, control, **_):
+            trainer.history.note("the end")
+
     fsdp = {"fsdp": True, "fsdp_config": {"version": 2, "transformer_layer_cls_to_wrap": ["Block"]}}
     arguments = transformers.TrainingArguments(
         "out",
@@ -143,7 +153,6 @@ def with_trainer():
         save_strategy="epoch",
         logging_steps=1,
         report_to=[],
-        disable_tqdm=True,
         **(fsdp if CASE.is_sharded else {}),
     )
     if DEVICE:  # transformers doesn't know it
@@ -297,4 +306,5 @@ def with_lightning():
 
 if __name__ == "__main__":
     die_once(0, "standby", lambda: bool(ctypes.CDLL(None).getenv(b"ELASWAVE_SPARE")))  # os.environ hides it
+    die_when_the_job_has_formed()
     globals()[f"with_{CASE.framework}"]()

@@ -376,8 +376,7 @@ class AfterTraining:
         texts = main_tasks.meetings(membership).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
         pairs = [states.from_text(text.decode(), _device()) for text in texts]
         if len(pairs) < len(membership.worker_ids) and source not in dict(pairs):
-            gather = partial(_gather_json_after, membership)
-            restart_from_last_step(main_tasks.last_loop(), NEEDS_RANK.format(call=call), gather)
+            restart_after_training(membership, call)
         if len(pairs) < len(membership.worker_ids) and self._divided_before == membership.training_index:
             raise ConfigError("a collective", call, LACKS_SHARE)
         if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
@@ -387,8 +386,13 @@ class AfterTraining:
         return dict(pairs)
 
 
-def _gather_json_after(membership: InterimMembership, value: Any) -> list[Any]:
-    return [*map(json.loads, main_tasks.meetings(membership).gather("a restart", json.dumps(value).encode()))]
+def restart_after_training(membership: InterimMembership, call: str) -> None:
+    """Restart all workers from the last step, as `call` needs a failed rank; return if they can't. Collective."""
+
+    def gather(value: Any) -> list[Any]:
+        return [*map(json.loads, main_tasks.meetings(membership).gather("a restart", json.dumps(value).encode()))]
+
+    restart_from_last_step(main_tasks.last_loop(), NEEDS_RANK.format(call=call), gather)
 
 
 def offer_after_training(membership: InterimMembership, call: str, rank: int, parts: list[Any]) -> Values:

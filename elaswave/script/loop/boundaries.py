@@ -386,6 +386,8 @@ class Boundaries:
             return ""
         if loop.engine.is_repeating_step:
             return ""
+        if self._status.is_between_steps and loop.ranks.are_awaited_for_start:
+            return "the training is to begin with all ranks"
         if loop.kind.is_of_framework and self._member.step + 1 == loop.epochs.last_step:
             return "the training is to end with all ranks"
         is_steered = loop.kind.is_of_framework and loop.replay.is_recorded and loop.ranks.steering.why_unshrinkable

@@ -44,6 +44,7 @@ class LastStep:
         self._digest = 0  # of the trained weights
         self._trained: Weights = []
         self._object_states = dict[int, Any]()  # by the id of a kept object
+        self._rank_variables = dict[int, bytes]()  # as they were together with these states
 
     def keep_variables(self) -> None:
         """Keep the script's variables at the end of a training; the first two workers get those of every rank.
@@ -57,7 +58,7 @@ class LastStep:
             return
         group = loop.workers.group
         snapshots = loop.ranks.snapshots
-        snapshots.collect(at_safe_point=True)
+        snapshots.collect(at_safe_point=True, earlier=self._rank_variables)
         if group.rank < NUM_KEEPERS:
             snapshots.for_checkpoint = states.send_to(group, snapshots.for_checkpoint, 0, range(1, NUM_KEEPERS))
         self._digest = loop.kept.digest()
@@ -65,8 +66,14 @@ class LastStep:
             self.script_state = script_state_of(loop, at_safe_point=True)
 
     def keep_object(self, kept_object: Any) -> None:
-        """Keep the present state of a kept object for checkpoints, as a framework changes it after its last step."""
-        self._object_states[id(kept_object)] = self._loop.kept.state_of(kept_object)
+        """Keep the present state of a kept object, and the rank's variables, for checkpoints.
+
+        A framework is about to change them in its last hooks, which a resumed run calls again.
+        """
+        loop = self._loop
+        self._object_states[id(kept_object)] = loop.kept.state_of(kept_object)
+        if loop.ranks.are_several and (loop.ranks.catch_up.is_past_safe_point or not loop.is_catching_up):
+            self._rank_variables = loop.ranks.snapshots.encoded_after_step()
 
     def keep_weights(self) -> None:
         """Copy the trained weights to the host's memory, as a framework is about to load others."""

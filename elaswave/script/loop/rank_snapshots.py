@@ -8,16 +8,22 @@ Lightning. On a GPU, the start of a step is one only if it begins a loop, or if 
 variables go to `snapshot.copies` neighbours, and ElasWave's checkpoints contain them for every rank.
 """
 
+import time
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import StrEnum
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
 
+from elaswave.base.clock import Deadline
 from elaswave.base.device_copies import PendingRead, finish_reads
+from elaswave.base.files import write_file
 from elaswave.base.log import Notices, worker_log
+from elaswave.core.waiting import POLL_S
 from elaswave.script.loop.neighbour_notes import Neighbours, Row, joined, neighbours_in, parts_of, row_for
 from elaswave.script.loop.passes import copy_of
 from elaswave.script.loop.schedules import Schedules
@@ -333,7 +339,7 @@ class RankSnapshots:
         is_within_step = self.point is not None and self.point.meeting != Meeting.BETWEEN_STEPS
         return loop.status.is_between_steps or (is_within_step and loop.present_step is None)
 
-    def _encoded_after_step(self) -> dict[int, bytes]:
+    def encoded_after_step(self) -> dict[int, bytes]:
         """Return the encoded variables of this rank and its neighbours as they are after the step, by rank.
 
         A missing rank has not come here, so it gets this rank's changes of what they have always had alike.
@@ -432,13 +438,15 @@ class RankSnapshots:
 
     # -- checkpoints -------------------------------------------------------------------------------------------
 
-    def collect(self, *, at_safe_point: bool = False) -> None:
-        """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective."""
+    def collect(self, *, at_safe_point: bool = False, earlier: Mapping[int, bytes] = {}) -> None:
+        """Give the first worker the variables of all ranks, as they are now or at the last safe point. Collective.
+
+        `earlier` has those of `encoded_after_step`, if this worker has taken them before.
+        """
         loop = self._loop
         workers = loop.workers
         missing = sorted({*range(loop.ranks.size)} - {*map(loop.ranks.rank_of, workers.ids)})
-        is_step_ended = at_safe_point and self._is_beyond_step
-        known = self._encoded_after_step() if is_step_ended else self._encoded()
+        known = earlier or (self.encoded_after_step() if at_safe_point and self._is_beyond_step else self._encoded())
         own_data = (
             known[loop.ranks.own] if at_safe_point else self.present_values(self.capture(is_limited=False)).encode()
         )
@@ -451,6 +459,24 @@ class RankSnapshots:
                 own_part = {rank: as_tensor(data) for rank, data in of_ranks.items()}
                 part = own_part if peer == 0 else states.send_to(workers.group, own_part, peer, [0])
                 self.for_checkpoint |= part if workers.is_first else {}
+
+    def collect_in(self, folder: Path, patience_s: float) -> None:
+        """Gather the variables of all ranks at the safe point through a folder, as an error ends the job.
+
+        Each worker calls this at its own time, and the one that saves waits for up to `patience_s`. If it lacks a rank
+        even then, `for_checkpoint` is empty.
+        """
+        ranks = self._loop.ranks
+        known = self.encoded_after_step() if self._is_beyond_step else self._encoded()
+        paths = {rank: folder / str(rank) for rank in range(ranks.size)}
+        folder.mkdir(exist_ok=True)
+        for rank in known.keys() & {ranks.own, *ranks.missing}:
+            write_file(paths[rank], partial(Path.write_bytes, data=known[rank]))
+        deadline = Deadline(patience_s)
+        while not (deadline.passed() or all(map(Path.exists, paths.values()))):
+            time.sleep(POLL_S)
+        known |= {rank: path.read_bytes() for rank, path in paths.items() if path.exists()}
+        self.for_checkpoint = {rank: as_tensor(data) for rank, data in known.items() if len(known) == ranks.size}
 
     def restore_stored(self) -> None:
         """Go on with this rank's values of the checkpoint that the run resumes from."""

@@ -124,6 +124,11 @@ class Ranks:
         return self.are_real and self.size > 1
 
     @property
+    def are_awaited_for_start(self) -> bool:
+        """Whether this training has not yet had a worker for each rank, and will have real ranks once it does."""
+        return self.size > 1 and self.mode == Mode() and self._loop.replay.is_recorded
+
+    @property
     def whole(self) -> int:
         """The `size` if a rank's batches of a step stay together, and add up their gradients as floats; otherwise 0.
 

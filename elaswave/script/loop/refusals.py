@@ -1,7 +1,7 @@
 """Saves the state when a script is refused as not elastic after it has trained too much to begin again.
 
 The state is also saved if an error of an unedited script ends the job, as the cause may be elaswave. One worker alone
-may be refused or fail, at any line. So the workers don't communicate here: a file in the run folder tells the others.
+may be refused or fail, at any line. So the workers have no group here, and use files in the run folder.
 
 A worker with an error waits up to 2 s to hear whether the job ends, and the others wait for it. If the main worker
 fails behind a training loop, it saves in any case. What is saved depends on the job:
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 REFUSED_FILE = "refused"  # in the run folder: the job is ending, and a worker has begun to save
 FAILED_FILE = "failed"  # in the run folder: the script has raised an error in a worker
+VARIABLES_FOLDER = "variables-{}-{}-{}"  # in the run folder: those of each rank, at the safe point of this number
+LACKS_RANKS = "the checkpoint has only one rank's variables"
 VERDICT_S = 2.0  # how long a worker with an error waits to hear that the job ends; the others wait as long for it
 CHANGE_REFUSED = "Change what is refused, and continue with"
 MEND_ERROR = "If the job ends with this error, mend it, and continue with"
@@ -162,6 +164,7 @@ class LateRefusal:
         member.checkpoints.stop_estimate.begin_saving()
         if not member.has_finished:
             member.liveness.note_point(member.step, StepPart.SNAPSHOT)  # a slow checkpoint is no hang
+            self._collect_variables(folder, is_first=is_first)
         if not engine.computes_alone and not member.has_finished:  # each has a snapshot of its shard
             engine.forget_pending_step()
             self._loop.move_to(self._loop.saver.step)
@@ -174,6 +177,14 @@ class LateRefusal:
                     self._save_weights(folder / WEIGHTS_FILE)
         elif is_first:
             self._save_weights(folder / WEIGHTS_FILE)
+
+    def _collect_variables(self, folder: Path, *, is_first: bool) -> None:
+        """Give the worker that `is_first` the variables of every rank of an unsharded model, for its checkpoint."""
+        ranks = self._loop.ranks
+        if ranks.are_several and (point := ranks.snapshots.point) is not None:
+            with omissions.tolerated(LACKS_RANKS):
+                ranks.snapshots.collect_in(folder / VARIABLES_FOLDER.format(*point.serial), VERDICT_S * is_first)
+                ranks.is_waiting = bool(ranks.snapshots.for_checkpoint)  # so these are saved, not the present ones
 
     def close_open_step(self) -> str:
         """Count or drop an unfinished step before a last checkpoint, and return a caveat for the message.

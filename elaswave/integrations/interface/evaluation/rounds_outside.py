@@ -1,11 +1,11 @@
 """How the workers share a framework's evaluation before or after a training, where they have no group.
 
-As long as each rank has a worker, they exchange the values of collectives as they come. Otherwise all give that up, and
-each computes the remaining rounds alone.
+As long as each rank has a worker, they exchange the values of collectives as they come. If one fails before the
+training, the others wait for its replacement; after the training, all restart from the last step.
 
-A Trainer's workers compute alone in these cases, and a message says so, except in the first:
+In these cases each worker computes the remaining rounds alone, and a message says so, except in the first:
 
-- A worker has failed after the training. Before it, the others wait for the replacement.
+- A worker has failed after the training, and the job can't restart.
 - The job has several nodes, and has not trained yet.
 - A worker's values exceed 256 MB: in one round after the training, or in all before it.
 - The ranks differ in the order of their data, or read a stream with different seeds.
@@ -33,6 +33,7 @@ NO_LINKS = "several nodes have no links before the first training"
 UNSENT = "its values can't be sent outside of a training, or are too large"
 UNLIKE = "the ranks differ in their weights, or in the order of their data"
 GIVES_UP = list[Any]()  # sent in place of a call and its value
+LACKS_RANK = ["lacks a rank"]  # the same, after a failure
 
 _evaluations = Counter[int]()  # the number of evaluations so far, by the index of the next training
 
@@ -113,17 +114,18 @@ class OutsideRanks:
         if is_complete and all(offer[:1] == [call] for offer in offers.values()):
             return [offers[rank][1] for rank in sorted(offers)]
         self.are_real = False
-        if all(offers.values()):  # no worker has sent `GIVES_UP` yet
-            world.offer(call, self.rank, GIVES_UP)
+        if all(offers.values()) and LACKS_RANK not in offers.values():  # no worker has given up yet
+            offers = world.offer(call, self.rank, GIVES_UP if is_complete else LACKS_RANK)
         elif is_complete:
             world.tell(ALONE.format(why=UNSENT))
+        _restart_if_asked(offers)
         return None
 
     def leave(self) -> None:
         """End the shared evaluation, and tell the workers that may still wait in an exchange."""
         if self.are_real:
             self.are_real = False
-            world.offer("the end of an evaluation", self.rank, GIVES_UP)
+            _restart_if_asked(world.offer("the end of an evaluation", self.rank, GIVES_UP))
 
     def find_main(self) -> None:
         """Update this worker's rank after a training, once the workers have given up sharing.
@@ -146,3 +148,9 @@ class OutsideRanks:
         membership = world.interim_membership
         state = membership.engine_state if self._has_met and membership is not None else None
         return state.replay.unrecorded() if isinstance(state, BetweenTrainings) else nullcontext()
+
+
+def _restart_if_asked(offers: exchange.Values) -> None:
+    """Restart all workers after a training, if one has missed a rank's value. All have the same last `offers`."""
+    if LACKS_RANK in offers.values() and (membership := world.interim_membership) is not None:
+        exchange.restart_after_training(membership, "an evaluation")
