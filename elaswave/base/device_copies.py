@@ -7,7 +7,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
 from itertools import pairwise
 from typing import Any
 
@@ -16,8 +15,9 @@ from torch.utils._pytree import tree_map_only
 
 from elaswave.base.allocation import allocate, touch_pages
 from elaswave.base.device import CPU
-from elaswave.base.log import worker_log
+from elaswave.base.log import warn_once, worker_log
 
+UNPINNED = "CUDA can't pin host memory, so copies from the GPU are slower; check free memory and ulimit -l"
 Read = Callable[[Sequence[torch.Tensor]], list[torch.Tensor]]
 """Copies tensors to the host, and waits for all of them together."""
 Wait = Callable[[torch.Event], None]
@@ -46,7 +46,7 @@ class _RegisteredMapping(mmap.mmap):
                 with contextlib.suppress(RuntimeError):
                     # Consume CUDA's pending error, or the script's next kernel would raise it.
                     torch.zeros(1, device="cuda")
-                _warn_of_unpinned_memory()
+                warn_once(worker_log, UNPINNED)
                 return
             self._registered.append(piece.data_ptr())
 
@@ -92,11 +92,6 @@ def copy_in_pieces(target: torch.Tensor, source: torch.Tensor, *, non_blocking: 
 
 def _driver() -> Any:
     return torch.cuda.cudart()
-
-
-@cache
-def _warn_of_unpinned_memory() -> None:
-    worker_log.warning("CUDA can't pin host memory, so copies from the GPU are slower; check free memory and ulimit -l")
 
 
 def mapping_for(device: torch.device) -> type[mmap.mmap]:

@@ -9,6 +9,7 @@ import logging
 import os
 import sys
 from collections.abc import Hashable
+from functools import cache
 
 log = logging.getLogger("elaswave")
 """The package's logger. In the write sandbox its messages are hidden with the script's output: the other workers have
@@ -59,6 +60,12 @@ class Notices:
     def tell(self, topic: Hashable, text: str) -> None:
         if self.claim(topic):
             self._logger.warning(text)
+
+
+@cache
+def warn_once(logger: logging.Logger, text: str) -> None:
+    """Log a warning, unless this process has logged the same one before."""
+    logger.warning(text)
 
 
 terminal = TerminalHandler()

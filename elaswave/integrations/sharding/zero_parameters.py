@@ -19,7 +19,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import warn_once, worker_log
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
@@ -233,12 +233,7 @@ def _reduce(tensor: DTensor, protocol: int) -> Any:
         optimizers = (optimizer for engine in engines for optimizer in engine.kept.optimizers)
         entries = (entry for optimizer in optimizers for state in optimizer.state.values() for entry in state.values())
         if not any(isinstance(entry, DTensor) and memory_of(entry) == memory_of(tensor) for entry in entries):
-            _warn_once(EMPTY_WEIGHT)
+            warn_once(worker_log, EMPTY_WEIGHT)
             return torch.empty(0, dtype=tensor.dtype).__reduce_ex__(protocol)
-        _warn_once(SHARD_OF_STATE)
+        warn_once(worker_log, SHARD_OF_STATE)
     return torch.Tensor.__reduce_ex__(tensor, protocol)
-
-
-@cache
-def _warn_once(text: str) -> None:
-    worker_log.warning(text)

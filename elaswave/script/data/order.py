@@ -16,13 +16,12 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from functools import cache
 from typing import Any, Self
 
 import numpy as np
 import torch
 
-from elaswave.base.log import log
+from elaswave.base.log import log, warn_once
 from elaswave.base.patches import Patch
 from elaswave.config import ENDLESS
 from elaswave.launch.worker.exit_report import this_worker
@@ -261,16 +260,11 @@ def _without_ranks() -> Iterator[None]:
         if threading.current_thread() is not reader:
             return is_initialized()
         if this_worker.is_unedited:
-            _warn_of_hidden_group()
+            warn_once(log, HIDDEN_GROUP)
         return False
 
     with assigned(torch.distributed, is_initialized=answer):
         yield
-
-
-@cache
-def _warn_of_hidden_group() -> None:
-    log.warning(HIDDEN_GROUP)
 
 
 def _may_show_ranks() -> bool:

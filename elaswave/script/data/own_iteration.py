@@ -4,12 +4,11 @@ import itertools
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from elaswave.base.log import log
+from elaswave.base.log import log, warn_once
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import DATA
 from elaswave.script.data.streams import NO_BATCH, LoaderProcessInit
@@ -40,12 +39,7 @@ def without_own_iteration(loader: DataLoader) -> DataLoader:
 def warn_if_bypassed(loader: DataLoader) -> None:
     """Warn, once for each class, if a loader whose iteration is left out has its own."""
     if has_own_iteration(loader):
-        _warn_of(type(loader).__name__)
-
-
-@cache
-def _warn_of(kind: str) -> None:
-    log.warning(NOT_ITERATED.format(kind=kind))
+        warn_once(log, NOT_ITERATED.format(kind=type(loader).__name__))
 
 
 class IteratedLoader(IterableDataset):

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler, Sampler, SequentialSampl
 from torch.utils.data._utils import fetch
 
 import elaswave
+from elaswave.base.log import warn_once
 from elaswave.errors import ConfigError
 from elaswave.script.data import order, permutations
 from elaswave.script.data.batches import Batches, SeededBatches
@@ -181,6 +182,6 @@ def test_a_large_epoch_is_drawn_once_and_never_sent(name, monkeypatch):
 def test_an_unedited_script_is_told_once_that_its_sampler_finds_no_group(is_unedited, asks, lines, monkeypatch, capfd):
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
     monkeypatch.setattr(order, "this_worker", SimpleNamespace(is_unedited=is_unedited))
-    order._warn_of_hidden_group.cache_clear()
+    warn_once.cache_clear()
     steps_of(ByRank() if asks else Untold(8), epochs=2)
     assert capfd.readouterr().err.count("a sampler asks for the process group, and finds none") == lines
