@@ -12,6 +12,7 @@ from elaswave.engines.sharded.side_stream import PostedMessages
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages
+from elaswave.script.assigned import assigned
 from elaswave.state.numerics.collectives import CollectiveGroup
 
 if TYPE_CHECKING:
@@ -114,12 +115,8 @@ class Collectives(EnginePart):
         """
 
         def run(*arguments: Any, **options: Any) -> Result:
-            wanted_before = self.wants_only_shapes
-            self.wants_only_shapes = True
-            try:
+            with assigned(self, wants_only_shapes=True):
                 return work(*arguments, **options)
-            finally:
-                self.wants_only_shapes = wanted_before
 
         return run
 

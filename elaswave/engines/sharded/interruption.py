@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.errors import PeerLost
+from elaswave.script.assigned import assigned
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -114,9 +115,5 @@ class Interruption(SnapshotPart):
         engine = self._engine
         if engine.is_live and not self._loop.is_in_step and len(self._loop.workers.ids) < size:
             engine.endings.restart_for_evaluation()
-        before = self.needs_all_ranks
-        self.needs_all_ranks = engine.is_live
-        try:
+        with assigned(self, needs_all_ranks=engine.is_live):
             yield
-        finally:
-            self.needs_all_ranks = before

@@ -19,6 +19,7 @@ from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
+from elaswave.script.assigned import assigned
 from elaswave.script.loop.kind import Driver
 from elaswave.state import states
 
@@ -87,12 +88,8 @@ class ServedCheck(EnginePart):
 
     def _serve(self, module: Any) -> None:
         """Send this worker's shard of a module to the checker, by an `unshard` that `gather` then breaks off."""
-        self._is_serving = True
-        try:
-            with suppress(_Served):
-                module.unshard()
-        finally:
-            self._is_serving = False
+        with assigned(self, _is_serving=True), suppress(_Served):
+            module.unshard()
 
     def gather(self, module: Any, part: torch.Tensor, whole: torch.Tensor) -> bool:
         """Gather a module's weights to the checker alone, in place of an all-gather; return whether they are valid.

@@ -20,6 +20,7 @@ from elaswave.engines.sharded.fsdp.unit_collectives import AllGather
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.errors import NotElastic
 from elaswave.links.reports import Summary
+from elaswave.script.assigned import assigned
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
 
@@ -199,11 +200,8 @@ class UnshardedTensors:
             engine.after_batch()  # raises PeerLost if a member has failed
             return result
 
-        self.repeats = True
-        try:
+        with assigned(self, repeats=True):
             return engine.loop.workers.run_together(attempt)
-        finally:
-            self.repeats = False
 
 
 def _each(by_row: Callable[[torch.Tensor], torch.Tensor], tensors: Sequence[torch.Tensor]) -> torch.Tensor:
