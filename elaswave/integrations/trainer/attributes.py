@@ -21,6 +21,22 @@ class _Override(partial):
         return getattr, self.place  # as for a bound method; the new object has no attributes of its own by then
 
 
+class Proxy:
+    """Stands for an object, but has some attributes of its own. Code that holds the object doesn't see these."""
+
+    def __init__(self, viewed: Any, **own: Any) -> None:
+        vars(self).update(own, viewed=viewed)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.viewed, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in vars(self):
+            vars(self)[name] = value
+        else:
+            setattr(self.viewed, name, value)
+
+
 def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
     """Return a function to assign in place of a method, so that the script can still pickle and copy the object."""
     override = _Override(function)

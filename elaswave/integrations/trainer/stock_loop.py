@@ -18,6 +18,7 @@ from accelerate.state import GradientState
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.launched import role
 from elaswave.integrations.interface.runtime import Runtime
+from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.steps import TrainerSteps, leave_if_abandoned
 from elaswave.job import Job
@@ -30,22 +31,6 @@ LEAVES_EPOCH = "an epoch can't be left before its end", "set should_training_sto
 
 class _EpochGoesOn(Exception):
     """Raised to leave the Trainer's loop after a step, before that loop would end the epoch."""
-
-
-class _View:
-    """A proxy that overrides some attributes of an object for the Trainer's loop only; other code sees the object."""
-
-    def __init__(self, viewed: Any, **own: Any) -> None:
-        vars(self).update(own, viewed=viewed)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.viewed, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if name in vars(self):
-            vars(self)[name] = value
-        else:
-            setattr(self.viewed, name, value)
 
 
 def stock_function_of(run_epoch: Any) -> Callable[..., None]:
@@ -109,15 +94,15 @@ class StockStep:
             return True
         return False
 
-    def _view_of_trainer(self) -> _View:
+    def _view_of_trainer(self) -> Proxy:
         """Return the proxy that the Trainer's loop gets as `self`, which routes its main calls to this object."""
-        handler = _View(
+        handler = Proxy(
             self._trainer.callback_handler,
             on_substep_end=self._end_substep,
             on_step_end=self._end_step,
             on_epoch_end=self._end_epoch,
         )
-        return _View(
+        return Proxy(
             self._trainer,
             callback_handler=handler,
             get_batch_samples=self._sample,

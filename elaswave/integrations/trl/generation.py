@@ -13,6 +13,7 @@ from trl.generation import vllm_generation
 
 from elaswave.base.patches import Patch
 from elaswave.integrations.interface.launched import world
+from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.integrations.trl.pool import ServerPool
 from elaswave.integrations.trl.server import Weights
 from elaswave.launch.worker.import_hooks import replace_everywhere
@@ -31,22 +32,10 @@ TRL_GENERATION = Patch(
 )
 
 
-class AlwaysMain:
-    """A proxy of an Accelerator that always reports this worker as the main process."""
-
-    is_main_process = True
-
-    def __init__(self, accelerator: Any) -> None:
-        self._accelerator = accelerator
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._accelerator, name)
-
-
 def _as_main(owner: Any, client: Any) -> Any:
     """Return a shallow copy of a trainer or a `VLLMGeneration` that acts as main process, and uses this client."""
     duplicate = copy.copy(owner)
-    duplicate.accelerator = AlwaysMain(owner.accelerator)
+    duplicate.accelerator = Proxy(owner.accelerator, is_main_process=True)
     duplicate.vllm_client = client
     return duplicate
 
