@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from importlib import import_module
 from itertools import count
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -27,7 +27,7 @@ from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.gathered import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
 from elaswave.errors import NotElastic
-from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
+from elaswave.integrations.sharding.added_attributes import add_attribute, refuse_call
 
 ZERO_PARAMETERS = Patch(
     name="zero-parameters",
@@ -181,10 +181,6 @@ def _setter(method: Callable[..., None], parameter: nn.Parameter) -> Callable[..
     return lambda value, *key: method(_accessors[parameter], value, parameter, *key)
 
 
-def _refuse(name: str, _: nn.Parameter) -> NoReturn:
-    raise NotElastic("deepspeed", name, *NOT_OFFERED)
-
-
 OF_ALL_STAGES: dict[str, Callable[[Any], Any]] = {
     "get_full_hp_param": lambda parameter: partial(_accessors[parameter].get_full_hp_param, parameter),
     "get_full_hp_grad": lambda parameter: partial(_accessors[parameter].get_fp32_grad_for_param, parameter),
@@ -202,7 +198,7 @@ OF_PARTITIONED: dict[str, Callable[[Any], Any]] = {
     "ds_active_sub_modules": lambda _: set[int](),
     "ds_tensor": lambda parameter: _accessors[parameter].flat_shard(parameter),
     "_z3_optimizer": _accessors.__getitem__,
-    "ds_process_group": partial(_refuse, "ds_process_group"),
+    "ds_process_group": refuse_call("ds_process_group"),
     **{name: partial(refuse_call, name) for name in ("all_gather", "all_gather_coalesced", "partition", "ds_summary")},
 }
 

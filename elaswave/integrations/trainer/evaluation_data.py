@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
 from contextlib import closing
 from functools import cache, partial
-from itertools import chain, cycle, islice, zip_longest
+from itertools import chain, cycle, islice, pairwise, zip_longest
 from typing import Any, NamedTuple
 
 from accelerate.data_loader import BatchSamplerShard
@@ -18,6 +18,7 @@ from elaswave.integrations.interface.evaluation.rounds import Rounds
 from elaswave.integrations.interface.launched import loading_as_rank, world
 from elaswave.integrations.interface.own_loaders import has_own_iteration, unread_copy
 from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
+from elaswave.script.data.streams import NO_BATCH
 
 NO_REMAINDER = -1  # Accelerate's value for a last round without padding
 LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
@@ -123,7 +124,8 @@ class RoundLoader:
         ranks = self._rounds.ranks
         batches = [*chain.from_iterable(zip(*by_rank, strict=True))]
         if loader.batch_sampler is None:  # the data set is given each list of indices as a whole
-            flat = _loader_like(loader, batch_sampler=[[batch] for batch in batches], collate_fn=_Only(loader))
+            collate = partial(_collate_only, loader.collate_fn)
+            flat = _loader_like(loader, batch_sampler=[[batch] for batch in batches], collate_fn=collate)
         else:
             flat = _loader_like(loader, batch_sampler=batches, collate_fn=loader.collate_fn)
         batch_sampler = _batch_sampler_of(loader)
@@ -196,10 +198,8 @@ def _loader_of_rank(own: Any, rank: int, ranks: int) -> DataLoader:
 
 def _with_end(rounds: Iterator[RoundData]) -> Generator[RoundData, None, None]:
     """Yield the rounds with `is_last` set on the last one, for which this reads one round ahead."""
-    following = next(rounds, None)
-    while (present := following) is not None:
-        following = next(rounds, None)
-        yield present._replace(is_last=following is None)
+    for present, following in pairwise(chain(rounds, [NO_BATCH])):
+        yield present._replace(is_last=following is NO_BATCH)
 
 
 def rounds_of_samples(
@@ -260,14 +260,9 @@ def indices_by_rank(loader: Any, ranks: int, *, is_prepared: bool) -> list[list[
     return [[*iter(BatchSamplerShard(drawn, ranks, rank))] for rank in range(ranks)]
 
 
-class _Only:
-    """Collates a batch that the data set has returned as one sample."""
-
-    def __init__(self, loader: DataLoader) -> None:
-        self._convert = loader.collate_fn
-
-    def __call__(self, samples: Sequence[Any]) -> Any:
-        return self._convert(samples[0])
+def _collate_only(convert: Callable[[Any], Any], samples: Sequence[Any]) -> Any:
+    """Collate a batch that the data set has returned as one sample."""
+    return convert(samples[0])
 
 
 def _loader_like(loader: DataLoader, dataset: Any = None, **options: Any) -> DataLoader:

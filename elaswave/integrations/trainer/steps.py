@@ -64,10 +64,6 @@ def has_hook(trainer: Any, name: str) -> bool:
     return any(hook is not getattr(transformers.TrainerCallback, name) for hook in hooks)
 
 
-def counts_tokens(args: Any) -> bool:
-    return args.include_num_input_tokens_seen != "no"
-
-
 class TrainerSteps:
     """Computes the steps of one training. A batch of the job is a batch of the Trainer's loader.
 
@@ -174,7 +170,7 @@ class TrainerSteps:
     @property
     def _counts_tokens_ahead(self) -> bool:
         """Whether tokens are counted before a step, as its later rounds must see the count of its earlier ones."""
-        return counts_tokens(self._trainer.args) and self.batches_per_step > self.ranks
+        return self._trainer.args.include_num_input_tokens_seen != "no" and self.batches_per_step > self.ranks
 
     def _tokens_ahead(self, inputs: Any) -> int:
         """Return the tokens that the Trainer will count for a batch; 0 unless `_counts_tokens_ahead`."""
