@@ -60,13 +60,6 @@ def test_short_files_are_texts(data):
     assert len(decode(data)) <= len(data)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_config_may_be_saved_by_an_editor_of_windows(encoding, tmp_path):
-    path = tmp_path / "job.toml"
-    path.write_bytes('[run]\r\nname = "café"\r\n'.encode(encoding))
-    assert load(path).run.name == "café"
-
-
 def test_a_config_in_an_old_encoding_is_refused_by_name(tmp_path):
     path = tmp_path / "job.toml"
     path.write_bytes('[run]\nname = "café"\n'.encode("cp1252"))

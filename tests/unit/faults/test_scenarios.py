@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -99,11 +100,7 @@ def test_what_this_job_cannot_have(fault: Fault, match: str) -> None:
 
 def test_copies_need_somebody_to_hold_them() -> None:
     with pytest.raises(ConfigError, match="nobody holds snapshots"):
-        check_limits("s.toml", (Fault(holder=0),), Limits(**{**_values(SMALL), "copies": 0}))
-
-
-def _values(limits: Limits) -> dict[str, Any]:
-    return {name: getattr(limits, name) for name in Limits.__slots__}
+        check_limits("s.toml", (Fault(holder=0),), replace(SMALL, copies=0))
 
 
 # -- who ----------------------------------------------------------------------------------------------------------

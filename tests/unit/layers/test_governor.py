@@ -109,7 +109,6 @@ def test_another_plan_begins_anew(plan: Plan, made: list[Workers]) -> None:
     made.append(workers := Workers(plan))
     workers.begin()
     first = workers.commit()
-    workers.plan = plan_of([0, 1, 2, 3], COSTS, micro_batches=8, stages=1)
     workers.plan = plan_of([0, 1, 2], COSTS, micro_batches=9, stages=1)
     workers.begin()
     assert first != workers.commit() == [1000] * 3

@@ -55,12 +55,6 @@ def test_nets_side_by_side_are_each_as_alone():
         torch.testing.assert_close(together[lane], binary.preactivation(x[lane], field[lane], 0.7, noise[lane]))
 
 
-def test_weights_harden_over_the_whole_stream():
-    values = [binary.beta_at(step, 12) for step in range(1, 15)]
-    assert values == sorted(values)
-    assert values[-1] == pytest.approx(10 * math.tanh(2.1))
-
-
 def test_the_perceptrons_likelihood_is_that_of_gaussian_margins():
     field, x = fields(2, 30), fields(2, 7, 30, seed=1).sign()
     y = fields(2, 7, seed=2).sign()

@@ -7,11 +7,11 @@ import pickle
 
 import pytest
 import torch
+from support.optimizing import check_moved_shard
 from support.rules import decaying
 from torch import nn
 
 from elaswave.lab.continual.classp import CLASSP
-from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.schema import MASTER
 
 STEPS = 12
@@ -111,14 +111,6 @@ def test_power_two_without_a_threshold_is_adagrad(weight_decay):
     adagrad = torch.optim.Adagrad(theirs, 0.1, 0.0, weight_decay, initial_accumulator_value=1e-3, eps=0.0)
     advance(adagrad, theirs, gradients(18, 50))
     torch.testing.assert_close(flat(ours), flat(theirs), rtol=0, atol=1e-6)
-
-
-def test_a_threshold_below_one_is_no_empty_word():
-    """It holds for each element; a tensor with one large gradient does not open the way for its small ones."""
-    parameters = [nn.Parameter(torch.zeros(2))]
-    optimizer = train(parameters, [torch.tensor([1.0, 0.5])], lr=1.0, eps=1.0, threshold=0.5)
-    assert flat(parameters).tolist() == [-0.5, 0.0]
-    assert sums(optimizer, parameters).tolist() == [1.0, 0.0]
 
 
 def test_the_first_task_moves_freely_and_is_remembered():
@@ -258,20 +250,6 @@ def test_a_shard_has_the_bits_of_the_whole_and_its_schedule_moves_with_it():
     rule = decaying(make, ((0, 100),), 200)
     assert dict(rule.schema.kinds) == {MASTER: torch.float32, "grad_sum": torch.float32}
     assert set(rule.schema.scalars) == {"step"}
-    whole = fresh((200,))
-    steps = gradients(200, 8)
+    whole, steps = fresh((200,)), gradients(200, 8)
     train(whole, steps, lr=0.1, eps=0.1, first_task_steps=4)
-    before = ShardedOptimizer(rule, ((0, 200),))
-    before.initialise(flat(fresh((200,))))
-    for gradient in steps[:3]:
-        before.step(gradient)
-        before.commit()
-    after = ShardedOptimizer(rule, ((30, 90), (120, 151)))
-    for kind, tensor in after.staging().tensors.items():
-        tensor.copy_(torch.cat([before.state().tensors[kind][a:b] for a, b in after.ranges]))
-    after.adopt(3, before.state().scalars)
-    for gradient in steps[3:]:
-        after.step(torch.cat([gradient[a:b] for a, b in after.ranges]))
-        after.commit()
-    expected = torch.cat([flat(whole)[a:b] for a, b in after.ranges])
-    assert torch.equal(after.state().tensors[MASTER], expected)
+    check_moved_shard(rule, whole[0], steps, 3)

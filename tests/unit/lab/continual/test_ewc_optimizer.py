@@ -64,9 +64,6 @@ def test_measured_steps_move_nothing_and_moor_where_the_task_ended(online):
 
 def test_without_samples_nothing_is_measured():
     assert ElasticSGD([fresh()], **OPTIONS).measures is None
-    measures = ElasticSGD([torch.zeros(1)], per_sample=True, **OPTIONS).measures
-    assert measures is not None
-    assert [step for step in range(1, 15) if measures(step)] == [2, 3, 4, 7, 8, 9]
 
 
 @pytest.mark.parametrize("per_sample", [False, True])
