@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from torch.utils.data import IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from elaswave.errors import ConfigError
 from elaswave.integrations.torchtitan import data
 from elaswave.integrations.torchtitan.data import RankStream
 from elaswave.script.data.streams import REPORT_EVERY
@@ -118,3 +119,10 @@ def test_states_that_no_new_worker_could_receive_are_reported_once(monkeypatch, 
         take_step(workers, [step])
     assert capsys.readouterr().err.count("is not shared") == 1
     take_step([joined(workers, 1)], [30])
+
+
+def test_a_worker_without_data_gets_the_first_batch_and_the_stream_stays_where_it_is():
+    stream = RankStream(Loader, 2)
+    assert [stream.get((0, 0)), stream.any_batch(), stream.get((0, 2))] == [0, 0, 2]
+    with pytest.raises(ConfigError, match="has no batch"):
+        RankStream(lambda *_: [], 2).any_batch()

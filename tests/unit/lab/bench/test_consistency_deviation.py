@@ -1,11 +1,17 @@
 """How far the losses of other systems come to lie off, for the same losses of workers as in a campaign."""
 
+import os
+import re
 from collections import Counter
 from importlib.util import find_spec
+from unittest.mock import Mock
 
 import pytest
 
+from elaswave.errors import BenchError
 from elaswave.lab.bench.campaign import CaseResult, case_of
+from elaswave.lab.bench.consistency import failure_report
+from elaswave.lab.bench.miniature import MiniJob
 
 BEHAVIOURS = {"rank-keyed RNG", "dropped batch", "float32 ring"}
 
@@ -32,3 +38,18 @@ def test_every_behaviour_deviates_after_a_loss_and_none_without(deviations):
     assert 0 < found["float32 ring"] < 1e-4 < found["rank-keyed RNG"]
     assert found["dropped batch"] > 1e-4
     assert deviations(2, 2, 2) == {}
+
+
+def test_a_failed_run_says_how_to_repeat_it():
+    run = CaseResult(case=case_of(7, faults=0), tally=Counter(), points=Counter(), failure="other bits\nin step 3")
+    assert re.search(r"(?s)FAILED: other bits\nagain: .* --seed 7\n.*in step 3$", failure_report(run))
+
+
+def test_a_job_that_hangs_is_asked_for_its_stacks_and_shows_its_log(tmp_path, monkeypatch):
+    monkeypatch.setattr(MiniJob, "_make_node", Mock())
+    monkeypatch.setattr(MiniJob, "ended", lambda *_: None)
+    monkeypatch.setattr(os, "kill", lambda *sent: (tmp_path / "workers.log").write_text(repr(sent)))
+    job = MiniJob(Mock(), tmp_path)
+    job.running[7] = 0
+    with pytest.raises(BenchError, match=r"not done in 1 s\n\(7, .*SIGUSR1"):
+        job.wait(1)

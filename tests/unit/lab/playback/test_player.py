@@ -2,16 +2,18 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from unittest.mock import Mock
 
 import pytest
 import torch
 
-from elaswave.lab.playback import recorded_device
+from elaswave.lab.playback import mirrored_workers, recorded_device
 from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
 from elaswave.lab.playback.player import WAKE_S, Played, duration_s, play
 from elaswave.lab.playback.python_calls import count_calls
 from elaswave.lab.playback.setup import Setup, Speeds
 from elaswave.lab.playback.trace import COMPUTE, Kind, Trace
+from elaswave.links.group import GroupSpec
 
 FREE = {"hop_s": 0.0, "launch_s": 0.0, "call_s": 0.0, "python_s": 0.0, "kernel_s": 0.0, "contention": 0.0}
 UNIT_SPEEDS = {"device_speed": 1.0, "nvlink": 0.5, "network": 0.1, "pcie": 1.0, "agreement_s": 1.0}
@@ -174,3 +176,26 @@ def test_a_mask_leaves_multiprocessors_idle_in_the_deterministic_backward_pass(i
     setup = Setup(model="7B", workers=8, batch_size=samples)
     plain_s, masked_s = (duration_s(*trace.operations, setup, Speeds(has_mask=mask)) for mask in (False, True))
     assert masked_s == pytest.approx(times * plain_s)
+
+
+def test_a_stream_is_known_by_its_number_and_the_host_waits_for_what_it_has(monkeypatch):
+    monkeypatch.setattr(recorded_device, "TRACE", trace := Trace())
+    with recorded_device.Stream() as stream:
+        assert {stream} == {recorded_device.current_stream()}
+        trace.launch(Kind.KERNEL, "beside")
+    trace.launch(Kind.KERNEL, "computed")
+    stream.synchronize()
+    assert (trace.operations[-1].kind, trace.operations[-1].after) == (Kind.WAIT, (0,))
+
+
+def test_mirrored_workers_answer_what_this_one_says_and_each_exchange_is_recorded(monkeypatch):
+    monkeypatch.setattr(mirrored_workers, "TRACE", trace := Trace())
+    group, x = mirrored_workers.MirroredGroup(Mock(worker_id="a"), "all", 1, GroupSpec(tuple("abc"))), torch.ones(2)
+    group.barrier()
+    group.broadcast(x)
+    group.all_reduce(x)
+    with group.reducing(x, []) as fetch:
+        fetch(x)
+    assert group.irecv(x, 1).done
+    assert x.tolist() == [3, 3]
+    assert [operation.kind for operation in trace.operations] == [Kind.AGREEMENT] * 4 + [Kind.HOST_COPY]
