@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable
 from functools import cache, partial
 from importlib import import_module
 from itertools import count
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import warn_once, worker_log
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.engine import ShardedEngine
 from elaswave.engines.sharded.fsdp.dtensors import local_shard_of, part_of
@@ -27,7 +27,7 @@ from elaswave.engines.sharded.fsdp.held_tensors import memory_of
 from elaswave.engines.sharded.gathered import as_shards, is_gathered
 from elaswave.engines.sharded.master_weights import master_of, optimized
 from elaswave.errors import NotElastic
-from elaswave.integrations.sharding.added_attributes import NOT_OFFERED, add_attribute, refuse_call
+from elaswave.integrations.sharding.added_attributes import add_attribute, refuse_call
 
 ZERO_PARAMETERS = Patch(
     name="zero-parameters",
@@ -181,10 +181,6 @@ def _setter(method: Callable[..., None], parameter: nn.Parameter) -> Callable[..
     return lambda value, *key: method(_accessors[parameter], value, parameter, *key)
 
 
-def _refuse(name: str, _: nn.Parameter) -> NoReturn:
-    raise NotElastic("deepspeed", name, *NOT_OFFERED)
-
-
 OF_ALL_STAGES: dict[str, Callable[[Any], Any]] = {
     "get_full_hp_param": lambda parameter: partial(_accessors[parameter].get_full_hp_param, parameter),
     "get_full_hp_grad": lambda parameter: partial(_accessors[parameter].get_fp32_grad_for_param, parameter),
@@ -202,7 +198,7 @@ OF_PARTITIONED: dict[str, Callable[[Any], Any]] = {
     "ds_active_sub_modules": lambda _: set[int](),
     "ds_tensor": lambda parameter: _accessors[parameter].flat_shard(parameter),
     "_z3_optimizer": _accessors.__getitem__,
-    "ds_process_group": partial(_refuse, "ds_process_group"),
+    "ds_process_group": refuse_call("ds_process_group"),
     **{name: partial(refuse_call, name) for name in ("all_gather", "all_gather_coalesced", "partition", "ds_summary")},
 }
 
@@ -233,12 +229,7 @@ def _reduce(tensor: DTensor, protocol: int) -> Any:
         optimizers = (optimizer for engine in engines for optimizer in engine.kept.optimizers)
         entries = (entry for optimizer in optimizers for state in optimizer.state.values() for entry in state.values())
         if not any(isinstance(entry, DTensor) and memory_of(entry) == memory_of(tensor) for entry in entries):
-            _warn_once(EMPTY_WEIGHT)
+            warn_once(worker_log, EMPTY_WEIGHT)
             return torch.empty(0, dtype=tensor.dtype).__reduce_ex__(protocol)
-        _warn_once(SHARD_OF_STATE)
+        warn_once(worker_log, SHARD_OF_STATE)
     return torch.Tensor.__reduce_ex__(tensor, protocol)
-
-
-@cache
-def _warn_once(text: str) -> None:
-    worker_log.warning(text)
