@@ -121,12 +121,9 @@ def _without_repeats(losses: Sequence[Observation]) -> list[Observation]:
 
 def _plans(observations: Sequence[Observation]) -> dict[str, list[float]]:
     """Return the distinct planned numbers of updates, and of batches in an epoch, that were observed, by subject."""
-    plans = defaultdict[str, list[float]](list)
-    for entry in observations:
-        is_plan = entry.subject in (Subject.PLANNED_UPDATES, Subject.EPOCH_BATCHES)
-        if is_plan and entry.value not in plans[entry.subject]:
-            plans[entry.subject].append(entry.value)
-    return dict(plans)
+    subjects = Subject.PLANNED_UPDATES, Subject.EPOCH_BATCHES
+    distinct = dict.fromkeys((entry.subject, entry.value) for entry in observations if entry.subject in subjects)
+    return grouped(distinct)
 
 
 def _series_by_name(observations: Sequence[Observation]) -> dict[str, Series]:

@@ -12,6 +12,7 @@ import shutil
 import subprocess
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -82,7 +83,7 @@ def find_router(run_folder: Path) -> Router | None:
     return router if os.path.exists(router.path) else None
 
 
-class Hosts:
+class Hosts(AbstractContextManager["Hosts"]):
     """Hosts 0 to `count` - 1, and the `router` between them. They end with the `with` block, or with this process."""
 
     def __init__(self, count: int) -> None:
@@ -120,9 +121,6 @@ class Hosts:
         """Release the hosts; processes that still run on them keep them alive."""
         while self._namespaces:
             os.close(self._namespaces.pop())
-
-    def __enter__(self) -> "Hosts":
-        return self
 
     def __exit__(self, *_: object) -> None:
         self.close()

@@ -9,6 +9,7 @@ from pathlib import Path
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.clock import Deadline
+from elaswave.base.grouping import grouped
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError, LaunchError
@@ -58,10 +59,8 @@ class Injector:
         self._lasting: list[Fault] = []
         named = [(str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ())]
         self._add_faults(named)
-        self._awaited: dict[int, list[tuple[str, Fault]]] = {}  # faults from outside, by step
-        for name, fault in named:
-            if fault.awaited_in_step is not None:
-                self._awaited.setdefault(fault.awaited_in_step, []).append((name, fault))
+        # the faults from outside, by step
+        self._awaited = grouped((step, (name, fault)) for name, fault in named if (step := fault.awaited_in_step))
 
     def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
         """Take on those of the named faults that a worker injects into itself, and that no outside timing decides."""

@@ -46,16 +46,14 @@ def _open_files(path: str) -> set[str]:
     A name has the inode, which is unique among sockets, and among shared memory.
     """
     names = set()
-    links = list[str]()
-    with suppress(OSError):
-        links = os.listdir(f"{path}/fd")
-    for link in links:
-        with suppress(OSError):
-            target = os.readlink(f"{path}/fd/{link}")
-            if target.startswith("socket:"):
-                names.add(_SOCKET.format(target[8:-1]))  # the inode in "socket:[inode]"
-            elif target.startswith("/memfd:elaswave"):
-                names.add(_MEMORY.format(os.stat(f"{path}/fd/{link}").st_ino))
+    with suppress(OSError):  # the process has ended, or is another user's
+        for link in os.listdir(f"{path}/fd"):
+            with suppress(OSError):
+                target = os.readlink(f"{path}/fd/{link}")
+                if target.startswith("socket:"):
+                    names.add(_SOCKET.format(target[8:-1]))  # the inode in "socket:[inode]"
+                elif target.startswith("/memfd:elaswave"):
+                    names.add(_MEMORY.format(os.stat(f"{path}/fd/{link}").st_ino))
     return names
 
 

@@ -325,8 +325,6 @@ def _recovered(event: RawEvent) -> Recovered:
 
 def _fault(event: RawEvent) -> RecordedFault:
     fault = read(event_fields.FaultInjected, event)
-    more = as_mapping(fault.more)
-    where = fault.where or ""
     return RecordedFault(
         t=fault.t,
         what=fault.what,
@@ -334,8 +332,8 @@ def _fault(event: RawEvent) -> RecordedFault:
         pid=fault.target_pid,
         step=fault.step,
         phase=fault.phase,
-        more=more,
-        where=where,
+        more=as_mapping(fault.more),
+        where=fault.where or "",
     )
 
 

@@ -99,7 +99,6 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
 
 
 class LiveServer(ThreadingHTTPServer):
-    daemon_threads = True
     block_on_close = False
 
     def __init__(self, pages: RunPages, address: tuple[str, int]) -> None:

@@ -23,15 +23,12 @@ def metrics_text(run: LiveRun, name: str, *, over: bool = False) -> bytes:
 
     class Collector:
         def collect(self) -> Iterable[Metric]:
-            for gauge, about, value in _gauges(run, over=over):
-                if value is not None:
-                    family = GaugeMetricFamily(f"elaswave_{gauge}", about, labels=["run"])
-                    family.add_metric([name], value)
-                    yield family
-            for counter, about, value in _counters(run):
-                counts = CounterMetricFamily(f"elaswave_{counter}", about, labels=["run"])
-                counts.add_metric([name], value)
-                yield counts
+            for kind, metrics in ((GaugeMetricFamily, _gauges(run, over=over)), (CounterMetricFamily, _counters(run))):
+                for metric, about, value in metrics:
+                    if value is not None:
+                        family = kind(f"elaswave_{metric}", about, labels=["run"])
+                        family.add_metric([name], value)
+                        yield family
             about = "From a fault to the slowest survivor's next committed step."
             mttr = HistogramMetricFamily("elaswave_mttr_seconds", about, labels=["run"])
             mttr.add_metric([name], _buckets(run.mttrs_s), sum(run.mttrs_s))

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import NamedTuple
 
+from elaswave.base.grouping import grouped
 from elaswave.run.event_fields import ClocksApplied, Recovered, Span
 from elaswave.run.events import PHASES, StepPart
 from elaswave.run.monitor.history import History
@@ -69,14 +70,14 @@ def windows(history: History, recovery: MeasuredRecovery) -> tuple[Window, ...]:
 
     Steps that were not recorded in detail are left out.
     """
-    ends: dict[int, float] = {}
-    for commit in history.commits:
-        ends[commit.step] = max(ends.get(commit.step, commit.t), commit.t)
+    ends = grouped((commit.step, commit.t) for commit in history.commits)
     later = [
         commit.step for commit in history.commits if commit.epoch == recovery.epoch and commit.step > recovery.step + 1
     ]
     steps = {"healthy": recovery.step, "hit": recovery.step + 1, "after": min(later, default=0)}
-    candidates = (_window(history, recovery, name, step, ends[step]) for name, step in steps.items() if step in ends)
+    candidates = (
+        _window(history, recovery, name, step, max(ends[step])) for name, step in steps.items() if step in ends
+    )
     return tuple(window for window in candidates if window is not None)
 
 
