@@ -154,10 +154,7 @@ def attention(device: torch.device, *, small: bool) -> dict[str, float]:
 
 def _weights_after_training(device: torch.device, *, small: bool) -> list[bytes]:
     """Train a new model for three steps with plain torch, and return its parameters' bytes, to compare two runs."""
-    steps = _plain(config_for(small=small, steps=2), device)
-    for _ in range(2):
-        next(steps)
-    model = next(steps)
+    *_, model = _plain(config_for(small=small, steps=2), device)
     return [parameter.detach().cpu().view(-1).view(torch.uint8).numpy().tobytes() for parameter in model.parameters()]
 
 

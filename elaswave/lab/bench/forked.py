@@ -8,7 +8,7 @@ import tempfile
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from datetime import timedelta
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkProcess
@@ -24,15 +24,12 @@ START_TIMEOUT_S = 120.0
 FORK = multiprocessing.get_context("fork")
 
 
-class Child(ForkProcess):
+class Child(ForkProcess, AbstractContextManager["Child"]):
     """A fork that runs a function, and ends with the `with` block, or with the thread that has started it."""
 
     def __init__(self, body: Callable[..., object], *arguments: object) -> None:
         super().__init__(target=_run, args=(os.getpid(), body, *arguments))
         self.start()
-
-    def __enter__(self) -> "Child":
-        return self
 
     def __exit__(self, *error: object) -> None:
         self.kill()

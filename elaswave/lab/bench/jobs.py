@@ -10,7 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import pairwise
@@ -259,10 +259,8 @@ class Processes(ExitStack):
     def watch(self, pid: int) -> None:
         """Open a pidfd of a worker, so that it can be signalled safely and is killed at the end if it is left over."""
         if pid not in self._watched:
-            try:
+            with suppress(ProcessLookupError):
                 self._watched[pid] = linux.pidfd_open(pid)
-            except ProcessLookupError:
-                return
 
     def send(self, pid: int, number: int) -> float:
         """Send a watched worker a signal; returns the wall seconds just before."""

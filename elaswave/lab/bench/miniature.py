@@ -204,14 +204,12 @@ class MiniJob:
         views = [node.view for node in (self.service, *nodes)]
         return all(view and workers <= {member.pid for member in view.members} for view in views)
 
-    def leave(self, pid: int) -> bool:
-        """Have a worker's node leave the job, and return whether it was told to. The first node never leaves."""
+    def leave(self, pid: int) -> None:
+        """Have a worker's node leave the job. The first node never leaves."""
         node = self._nodes.get(self.running.get(pid, -1), self.service)
-        if node is self.service:
-            return False
-        leave = partial(node.leave, Deadline(LEAVE_TIMEOUT_S))
-        threading.Thread(target=leave, name="elaswave-leave", daemon=True).start()
-        return True
+        if node is not self.service:
+            leave = partial(node.leave, Deadline(LEAVE_TIMEOUT_S))
+            threading.Thread(target=leave, name="elaswave-leave", daemon=True).start()
 
     def ended(self, timeout_s: float) -> tuple[int, int, int] | None:
         """Wait for the next worker to end, and return (pid, local rank, exit code or -signal); None on timeout."""

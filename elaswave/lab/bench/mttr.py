@@ -42,6 +42,7 @@ from rich.console import Console
 from rich.markdown import Markdown
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.grouping import grouped
 from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
@@ -145,19 +146,17 @@ def case_name(blow: str, workers: int, millions: float = 0.0) -> str:
     return f"{blow}, {workers} workers" + (f", {sizes.label(millions)}" if millions else "")
 
 
-def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
+def by_case_and_contender(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
     """Group the rows by case, and then by contender."""
-    groups: dict[str, dict[str, list[Row]]] = {}
-    for row in rows:
-        groups.setdefault(row.case, {}).setdefault(row.contender, []).append(row)
-    return groups
+    by_case = grouped((row.case, row) for row in rows)
+    return {case: grouped((row.contender, row) for row in of_case) for case, of_case in by_case.items()}
 
 
 def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     """Return the whole report as Markdown. `grown` has how recoveries grow with the workers, if that was measured."""
     parts = [f"# {TITLE}", machine_text(on), CPU_SHORTCUTS]
     parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
-    for title, contenders in grouped(rows).items():
+    for title, contenders in by_case_and_contender(rows).items():
         lines = []
         for name, its_rows in contenders.items():
             metrics = figures(its_rows)
@@ -347,7 +346,7 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             *(f"{row.name}: {row.why.splitlines()[0]}" for row in failed),
         ],
     )
-    groups = grouped(rows)
+    groups = by_case_and_contender(rows)
     for title, contenders in groups.items():
         for name, its_rows in contenders.items():
             label = f"{name}, {title}" if len(groups) > 1 or arguments.sizes else name

@@ -135,9 +135,8 @@ def _tries(
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
     for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # an unpaced first pass opens the connections
-        group = TimedGroup(real, machine.message, profile.costs, pace_s, me.meet())
+        group = TimedGroup(real, operations, machine.message, profile.costs, pace_s, me.meet())
         ends = list[float]()
-        group.begin(operations)
         for step in range(1, (REPEATS if policy.staggered else 1) + 1):
             if ends:
                 group.until(group.gather(ends[-1], sharers, me.rank) + machine.update)
@@ -159,19 +158,23 @@ class TimedGroup:
     One unit of the costs takes `unit_s` of the wall clock; 0: nobody waits. Time 0 is at `zero_s`, monotonic seconds.
     """
 
-    def __init__(self, group: Group, message: float, costs: Sequence[float], unit_s: float, zero_s: float) -> None:
-        """Wrap a real group. `message` is a message's delay, in the same units as the layers' `costs`."""
+    def __init__(
+        self,
+        group: Group,
+        operations: Sequence[Operation],
+        message: float,
+        costs: Sequence[float],
+        unit_s: float,
+        zero_s: float,
+    ) -> None:
+        """Wrap a real group for this member's `operations`. `message` is a message's delay, in units of `costs`."""
         self.planned = self.taken = self._now = 0.0
         self._group = group
         self._message = message
         self._unit_s = unit_s
         self._zero_s = zero_s
         self._total = list(accumulate(costs, initial=0.0))  # the cumulative cost up to each layer
-        self._stops: dict[tuple[int, int], int] = {}  # an operation's end layer, by (micro-batch, first layer)
-
-    def begin(self, operations: Sequence[Operation]) -> None:
-        """Note the last layer of each of this member's operations, from which `span` computes their costs."""
-        self._stops = {(op.micro_batch, op.start): op.stop for op in operations}
+        self._stops = {(op.micro_batch, op.start): op.stop for op in operations}  # the end layer of each
 
     @contextmanager
     def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Iterator[None]:

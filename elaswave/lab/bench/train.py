@@ -94,6 +94,13 @@ class Worker:
             if step % self.every_steps == 0:
                 save(step)
 
+    def train(self, model: Any, optimizer: Any, done: int, save: Callable[[int], object]) -> None:
+        """Train a model under DDP or FSDP2 in the `steps` that remain after `done`."""
+        for step in self.steps(done, save):
+            optimizer.zero_grad()
+            self.workload.backward(model, step, self.micro_batches)
+            optimizer.step()
+
 
 def deepspeed(worker: Worker) -> None:
     """Train with DeepSpeed under torchrun: ZeRO stage 1 over gloo, and its own checkpoints every `every_steps`."""
@@ -210,10 +217,7 @@ def restart(worker: Worker) -> None:
             state = step, model.module.state_dict(), optimizer.state_dict()
             write_file(path, lambda hidden: torch.save(state, hidden))
 
-    for step in worker.steps(done, save):
-        optimizer.zero_grad()
-        worker.workload.backward(model, step, worker.micro_batches)
-        optimizer.step()
+    worker.train(model, optimizer, done, save)
 
 
 def fsdp(worker: Worker) -> None:
@@ -243,10 +247,7 @@ def fsdp(worker: Worker) -> None:
         if worker.rank == 0:
             shutil.rmtree(folder / str(step - worker.every_steps), ignore_errors=True)
 
-    for step in worker.steps(done, save):
-        optimizer.zero_grad()
-        worker.workload.backward(model, step, worker.micro_batches)
-        optimizer.step()
+    worker.train(model, optimizer, done, save)
 
 
 def torchft(worker: Worker) -> None:

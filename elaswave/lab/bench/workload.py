@@ -24,7 +24,7 @@ class WholeModel(nn.Module):
 
     def __init__(self, layers: Layers) -> None:
         super().__init__()
-        self._loss_sum = layers.loss_sum
+        self.loss_sum = layers.loss_sum
         self.stack = nn.ModuleList([layers.build(number) for number in range(layers.num_layers)])
         for weight in layers.table.parameters:
             (first, name), *others = weight.uses
@@ -36,9 +36,6 @@ class WholeModel(nn.Module):
         for layer in self.stack:
             x = layer(x)
         return x
-
-    def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        return self._loss_sum(output, targets)
 
 
 def _replace(layer: nn.Module, old: nn.Parameter, new: nn.Parameter) -> None:
