@@ -25,19 +25,14 @@ def test_one_worker_for_each_accelerator(device: str, workers: int, torchrun, tm
     assert f"--nproc-per-node={workers}" in torchrun.commands[0]
 
 
-def test_options_before_the_script_win_over_its_own_settings(tmp_path, monkeypatch):
-    jobs = []
-    monkeypatch.setattr("elaswave.cli.run.run_to_end", lambda _config, job, *_, **__: jobs.append(job) or 1)
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "train.py").write_text("pass")
+def test_options_before_the_script_win_over_its_own_settings(started):
     options = ["--checkpoint.every_steps=100", "--checkpoint.resume", "auto", "--elasticity.recheck=0"]
-    main(["run", *options, "train.py", "--checkpoint", "mine.pt"])
-    (job,) = jobs
-    assert job.command == ("train.py", "--checkpoint", "mine.pt")
+    job = started("run", *options, "my train.py", "--checkpoint", "mine.pt")
+    assert job.command == ("my train.py", "--checkpoint", "mine.pt")
     checkpoint = with_launcher_settings(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
     assert (checkpoint.every_steps, checkpoint.resume) == (100, "auto")
     assert with_launcher_settings(load(None, []), job.environment).elasticity.recheck == 0
-    assert main(["run", "--checkpoint.every_steps=often", "train.py"]) == 2
+    assert main(["run", "--checkpoint.every_steps=often", "my train.py"]) == 2
 
 
 @pytest.fixture

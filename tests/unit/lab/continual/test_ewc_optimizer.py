@@ -15,19 +15,24 @@ ENDS = (4, 9)
 OPTIONS = {"lr": 0.1, "strength": 2.0, "task_ends": ENDS, "fisher_steps": 3}
 
 
+def by_plain_ewc(steps, online, measured=()):
+    weights = fresh()
+    ewc, plain = EWC(2.0, online=online), torch.optim.SGD([weights], lr=0.1)
+    for number, gradient in enumerate(steps, start=1):
+        if number not in measured:
+            weights.grad = gradient.clone()
+            ewc.pull({"w": weights})
+            plain.step()
+        if number in ENDS:
+            ewc.consolidate({"w": torch.stack(steps[number - 3 : number]).square().mean(0)}, {"w": weights})
+    return weights
+
+
 @pytest.mark.parametrize("online", [False, True])
 def test_its_springs_are_those_of_elastic_weight_consolidation(online):
-    ours, theirs, steps = fresh(), fresh(), gradients(12, 14)
+    ours, steps = fresh(), gradients(12, 14)
     train(ours, steps, ElasticSGD([ours], online=online, **OPTIONS))
-    ewc, plain = EWC(2.0, online=online), torch.optim.SGD([theirs], lr=0.1)
-    for number, gradient in enumerate(steps, start=1):
-        theirs.grad = gradient.clone()
-        ewc.pull({"w": theirs})
-        plain.step()
-        if number in ENDS:
-            last = torch.stack(steps[number - 3 : number])
-            ewc.consolidate({"w": last.square().mean(0)}, {"w": theirs})
-    torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(ours, by_plain_ewc(steps, online), rtol=1e-5, atol=1e-6)
 
 
 def test_before_the_first_end_it_is_plain_descent():
@@ -46,20 +51,12 @@ def test_importance_is_summed_over_the_last_steps_of_a_task(fisher_steps, expect
 
 @pytest.mark.parametrize("online", [False, True])
 def test_measured_steps_move_nothing_and_moor_where_the_task_ended(online):
-    ours, theirs, steps = fresh(), fresh(), gradients(12, 14)
+    ours, steps = fresh(), gradients(12, 14)
     optimizer = ElasticSGD([ours], online=online, per_sample=True, **OPTIONS)
     measured = [step for step in range(1, 15) if optimizer.measures(step)]
     assert measured == [2, 3, 4, 7, 8, 9]
     train(ours, [step.square() if n in measured else step for n, step in enumerate(steps, start=1)], optimizer)
-    ewc, plain = EWC(2.0, online=online), torch.optim.SGD([theirs], lr=0.1)
-    for number, gradient in enumerate(steps, start=1):
-        if number not in measured:
-            theirs.grad = gradient.clone()
-            ewc.pull({"w": theirs})
-            plain.step()
-        if number in ENDS:
-            ewc.consolidate({"w": torch.stack(steps[number - 3 : number]).square().mean(0)}, {"w": theirs})
-    torch.testing.assert_close(ours, theirs, rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(ours, by_plain_ewc(steps, online, measured), rtol=1e-5, atol=1e-6)
 
 
 def test_without_samples_nothing_is_measured():
