@@ -8,6 +8,7 @@ unit that of its parameters.
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import accumulate, pairwise
 from math import prod
 
 from elaswave.base.grouping import grouped
@@ -48,12 +49,7 @@ class Table:
     @cached_property
     def unit_bounds(self) -> tuple[tuple[int, int], ...]:
         """The range of each unit (a layer's own parameters, or a shared weight) in the flat order of all elements."""
-        bounds = []
-        start = 0
-        for size in self.unit_sizes():
-            bounds.append((start, start + size))
-            start += size
-        return tuple(bounds)
+        return tuple(pairwise(accumulate(self.unit_sizes(), initial=0)))
 
     @property
     def num_elements(self) -> int:
