@@ -6,8 +6,9 @@ import select
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from support import warm
 from support.warm import Process
@@ -102,6 +103,17 @@ class Agents:
     def outputs(self, length: int) -> str:
         """The last so many characters of what each agent has shown."""
         return "\n".join(f"--- agent {n}\n{self.output(agent)[-length:]}" for n, agent in enumerate(self.agents))
+
+    def wait_until(self, done: Callable[[], Any], timeout_s: float = 150.0, what: str = "the condition") -> Any:
+        """The first true result of `done`. Fails if all agents end without it."""
+        deadline = Deadline(timeout_s)
+        while True:
+            over = bool(self.agents) and all(agent.poll() is not None for agent in self.agents)
+            if found := done():
+                return found
+            assert not over, f"{what}: not seen before the last agent ended:\n{self.story()}"
+            assert not deadline.passed(), f"{what}: not seen within {timeout_s} s:\n{self.story()}"
+            select.select([], [], [], LOOK_S)
 
     # -- processes --------------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from support.agents import LOOK_S, Agents
+from support.agents import Agents
 from support.warm import Process
 
 from elaswave.base import linux
@@ -64,17 +64,6 @@ class ToyJob(Agents):
                 os.close(fd)
         self._drain()
         return agent.returncode
-
-    def wait_until(self, condition: Callable[[], object], timeout_s: float = 150.0) -> None:
-        """Wait for something that no worker reports, such as a file. Fails if all agents end without it."""
-        deadline = Deadline(timeout_s)
-        while True:
-            is_over = all(agent.poll() is not None for agent in self.agents)
-            if condition():
-                return
-            assert not is_over, self.story()
-            assert not deadline.passed(), self.story()
-            time.sleep(LOOK_S)
 
     def finish(self) -> None:
         """Tell the workers that the last step is done."""

@@ -1,14 +1,13 @@
 """A whole job as a user runs it: stock torchrun agents, the real trainer, and the events of the run folder."""
 
 import os
-import select
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from support.agents import LOOK_S, Agents
+from support.agents import Agents
 from support.paced import ASKED
 from support.training import digests, fault
 from support.warm import TORCHRUN, Process
@@ -99,18 +98,17 @@ class TrainJob(Agents):
 
     def _until(self, done: Callable[[], Any], timeout_s: float, what: str, *, step: bool = False) -> Any:
         """`step`: what is waited for comes with a step, so that none takes longer than it must."""
-        deadline, asked = Deadline(timeout_s), Deadline(0.0)
-        while True:
+        asked = Deadline(0.0)
+
+        def look() -> Any:
+            nonlocal asked
             if step and asked.passed():
                 self._asked.touch()
                 asked = Deadline(ASK_S)
-            over = bool(self.agents) and all(agent.poll() is not None for agent in self.agents)
             self.poll()
-            if found := done():
-                return found
-            assert not over, f"{what}: not seen before the last agent ended:\n{self.story()}"
-            assert not deadline.passed(), f"{what}: not seen within {timeout_s} s:\n{self.story()}"
-            select.select([], [], [], LOOK_S)
+            return done()
+
+        return self.wait_until(look, timeout_s, what)
 
     def wait(self, kind: str, since: int = 0, timeout_s: float = TIMEOUT_S, **fields: Any) -> Event:
         """The first event after number `since`, past or to come, of a kind and with these fields."""
