@@ -329,10 +329,6 @@ class RankSnapshots:
         return held | {self._loop.ranks.own: self._own.committed.encode()}
 
     @property
-    def _is_behind_backward(self) -> bool:
-        return self.point is not None and self.point.meeting == Meeting.REDUCTION
-
-    @property
     def _is_beyond_step(self) -> bool:
         """Whether a run that resumes here leaves out the lines since the safe point, such as the start of an epoch."""
         loop = self._loop
@@ -353,7 +349,8 @@ class RankSnapshots:
 
     def describe_lost_changes(self) -> str:
         """Return what a checkpoint that is written without a rank lacks of the end of its step, as a clause."""
-        paths = self.changed_paths() if self._is_behind_backward or self._is_beyond_step else set[str]()
+        is_behind_backward = self.point is not None and self.point.meeting == Meeting.REDUCTION
+        paths = self.changed_paths() if is_behind_backward or self._is_beyond_step else set[str]()
         if self._is_beyond_step:
             paths &= self.differing
         return LOST_CHANGES.format(paths=format_paths(sorted(paths))) if paths else ""

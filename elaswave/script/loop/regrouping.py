@@ -55,7 +55,6 @@ class Regrouping:
             self._continue_from_newest_agreement(reports)
             if workers.has_state:
                 self._loop.ranks.recover([reports[worker_id] for worker_id in workers.ids])
-            if workers.has_state:
                 engine.redistribute_state(is_new_view=True)
                 report_holders(self._member, workers.group)
         return self.take_recovery_fields() if workers.has_state else None

@@ -364,8 +364,9 @@ class Replay:
             return False
         while (event := self.peek()) is not None and event.kind != kind:
             if self.journal.position > self._lenient_until:
+                own = f"{ACTIVITIES[kind]} after {self._newcomer.steps} steps"
                 of_others = ACTIVITIES[ReplayKind(event.kind)]
-                raise Differs(f"{self._describe_activity(kind)}, where the script of the others {of_others}. {REMEDY}")
+                raise Differs(f"{own}, where the script of the others {of_others}. {REMEDY}")
             if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT, ReplayKind.COLLECTIVE):
                 return False
             self._events.popleft()
@@ -374,9 +375,6 @@ class Replay:
     def take(self, kind: ReplayKind) -> Any:
         """Take the next event and return its values, or None if it is not of this kind; see `expect`."""
         return self._events.popleft().values if self.expect(kind) else None
-
-    def _describe_activity(self, kind: ReplayKind) -> str:
-        return f"{ACTIVITIES[kind]} after {self._newcomer.steps} steps"
 
     def skip_line(self) -> None:
         """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies behind it."""

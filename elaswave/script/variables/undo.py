@@ -112,12 +112,7 @@ class Part(NamedTuple):
 
 
 class Undo:
-    """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it.
-
-    Args:
-        left_out: ids of the objects to skip.
-        has_training_state: also include the objects of libraries for which `is_training_state` holds.
-    """
+    """A snapshot of what the script holds, which can be put back. Of a long container, only which objects are in it."""
 
     def __init__(
         self,
