@@ -40,7 +40,7 @@ from elaswave.integrations.trainer.data import EpochData, position_without_skip
 from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.fsdp_state import FsdpState, as_sharded, without_fsdp
 from elaswave.integrations.trainer.input_hooks import drop_repeated_hooks
-from elaswave.integrations.trainer.loaders import Preparation, hook_of, loader_for_job
+from elaswave.integrations.trainer.loaders import Preparation, checked_whole_of, hook_of, loader_for_job
 from elaswave.integrations.trainer.model_parallel import check_early_evaluation, create_accelerator
 from elaswave.integrations.trainer.progress import Progress, other_modules
 from elaswave.integrations.trainer.request import check_agreement, take_sharding
@@ -288,7 +288,7 @@ class Elastic(_AnyTrainer):
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """Choose the loader whose batches the job shares out, and let the Trainer count its steps and epochs."""
         own = self.__loader = self.__computation.loader(dataloader)
-        shared = loader_for_job(own, self.__hook, self.__group_size) if self.__loads_by_rank else own
+        shared = loader_for_job(own, self.__hook, self.__group_size) if self.__loads_by_rank else checked_whole_of(own)
         self.__data = EpochData(shared, self.__workers, self.__group_size, loads_by_rank=self.__loads_by_rank)
         if self.__computation.micro_steps > 1:
             args = copy.copy(args)

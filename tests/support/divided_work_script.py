@@ -11,7 +11,7 @@ from pathlib import Path
 import accelerate
 import torch
 import transformers
-from accelerate.utils import gather_object
+from accelerate.utils import broadcast_object_list, gather_object
 from torch.utils.data import DataLoader
 
 kind, victim, deadly_place = sys.argv[1:]
@@ -55,6 +55,19 @@ def evaluate(trainer, step):
         os.write(1, f"LOOP {step} = {len(parts)} of {len(loader)}, {is_whole};\n".encode())
 
 
+def precompute(accelerator):
+    """Fill a cache as TRL does. A replacement finds it, and so leaves out the loop and the barrier."""
+    if not Path("cache").exists():
+        loader = accelerator.prepare(DataLoader(range(7), 2, shuffle=True))
+        parts = [accelerator.gather_for_metrics(batch) for batch in loader]
+        assert (len(parts), sorted(torch.cat(parts).tolist())) == (2, [*range(7)])
+        if accelerator.is_main_process:
+            Path("cache").touch()
+        accelerator.wait_for_everyone()
+    assert accelerator.gather(torch.tensor(accelerator.process_index)).tolist() == [0, 1]
+    assert broadcast_object_list([accelerator.process_index]) == [0]
+
+
 class Model(torch.nn.Linear):
     def forward(self, x, return_loss=True):
         torch.distributed.barrier()
@@ -71,6 +84,7 @@ def train_with_trainer():
     options |= {"per_device_train_batch_size": 1, "per_device_eval_batch_size": 2, "disable_tqdm": True}
     arguments = transformers.TrainingArguments("out", max_steps=10, save_strategy="no", **options)
     trainer = transformers.Trainer(Model(4, 2), arguments, train_dataset=rows, callbacks=[Hooks()])
+    precompute(trainer.accelerator)
     evaluate(trainer, "before")
     trainer.train()
     evaluate(trainer, "after")

@@ -10,14 +10,15 @@ import os
 import signal
 from pathlib import Path
 
+import accelerate
 import numpy as np
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
 import torch.distributed.nn
-from accelerate import Accelerator
 from support.cpu_sync_batch_norm import SyncBatchNorm
 
-accelerator = Accelerator(cpu=True)
+accelerator = accelerate.Accelerator(cpu=True)
 own_group, _ = dist.new_subgroups_by_enumeration([[0], [1, 2]])
 
 
@@ -46,6 +47,30 @@ def probe(output):
     return [sum(parts).tolist(), saved[-1].item(), gathered.tolist()], term
 
 
+def reduced(tensor, operation="SUM"):
+    dist.all_reduce(tensor, getattr(dist.ReduceOp, operation))
+    return tensor
+
+
+def rare_calls(rank, group=dist.group.WORLD):
+    """Return the results of operations, types and forms of calls that few scripts use."""
+    own = torch.tensor([0, rank, 3 + rank])
+    operations = ("SUM", "PRODUCT", "MIN", "MAX", "BAND", "BOR", "BXOR")
+    counts = {torch.bool: 7, torch.uint8: 7, torch.int32: 7, torch.half: 4, torch.bfloat16: 4, torch.complex64: 1}
+    results = [reduced(own.to(kind), name) for kind, count in counts.items() for name in operations[:count]]
+    results += [reduced(torch.ones(0, 3)), reduced((torch.arange(6.0).view(2, 3) + rank).t())]
+    results += [functional.all_reduce(own, "sum", group) + 0, functional.all_gather_single(own, 0, group) + 0]
+    results += [functional.reduce_scatter_single(own, "sum", 0, group) + 0]
+    results += [functional.all_to_all_single(own, None, None, group) + 0]
+    results += [dist.all_reduce(own * 1, async_op=True).get_future().then(lambda done: done.value()[0] * 2).wait()]
+    results += [torch.compile(lambda x: reduced(x * 2), backend="eager", fullgraph=True)(own)]
+    with dist._coalescing_manager():
+        results += [reduced(own + 1), reduced(own[:2] + 2)]
+    dist._broadcast_coalesced(group, sent := [own + 1, own[:2] + 2], 1 << 20, 1)
+    dist.monitored_barrier()
+    return accelerate.utils.gather_object([str(tensor.tolist()) for tensor in results + sent])
+
+
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(3, 4), SyncBatchNorm(4), torch.nn.Linear(4, 2))
 loader = torch.utils.data.DataLoader(torch.randn(96, 3), 2, collate_fn=collate)
@@ -56,6 +81,7 @@ for step, x in enumerate(loader, 1):
     output = model(x)
     centered = output - dist.nn.all_reduce(output.mean(0), group=own_group)
     probed, term = probe(output)
+    probed += rare_calls(dist.get_rank()) if step == 8 else []
     die_once(step, "batch")
     accelerator.backward(centered.square().mean() + term + accelerator.reduce(output.sin().mean(), "mean"))
     optimizer.step()
@@ -65,6 +91,7 @@ for step, x in enumerate(loader, 1):
     if step % 4 == 0 and accelerator.check_trigger():
         break
 weights = [tensor.tolist() for tensor in accelerator.unwrap_model(model).state_dict().values()]
+probed += rare_calls(dist.get_rank())
 own = torch.arange(3.0) + dist.get_rank()
 gathered, scattered = torch.zeros(9), torch.zeros(1)
 with dist._coalescing_manager():

@@ -15,6 +15,7 @@ from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.role import Role
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
+from elaswave.launch.worker.exit_report import this_worker
 from elaswave.script.legacy import corrections
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.passes import Combine
@@ -66,7 +67,9 @@ class Collectives:
         """
         place = self._world.place
         if place is Place.ALONE:
-            self.has_gathered |= not self._world.is_shown_alone
+            if not (self.has_gathered or self._world.is_shown_alone):
+                self.has_gathered = True
+                self._meet_in_early_loop()
             return [value]
         if self._world.imitated is not None:
             return self._world.imitated.gather(name, value)
@@ -88,6 +91,17 @@ class Collectives:
         if self.follows_imitation and source is None and len(values) > 1:
             self._world.tell(MAY_REPEAT.format(call=call))
         return self._for_all_ranks(call, values or {rank: value})
+
+    def _meet_in_early_loop(self) -> None:
+        """Wait for the other workers in a loop before the first training, in which each has the batches of all ranks.
+
+        No values are needed. But a script may count on the wait, as when rank 0 then writes what the others look for.
+        """
+        world = self._world
+        is_early = world.loop is None and world.interim_membership is None and world.job_size > 1
+        is_main_thread = threading.current_thread() is threading.main_thread() and not world.is_in_child
+        if this_worker.is_unedited and hidden_variables and is_early and is_main_thread and not main_tasks.is_alone:
+            self._before.barrier(self._role.job)
 
     def gather_in_batch(
         self, call: str, value: Any, combine: Combine | None = None, *, is_of_script: bool

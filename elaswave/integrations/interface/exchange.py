@@ -12,13 +12,12 @@ A message says so; in the second case only if the remaining workers differ in th
 value is an error if the script has asked for its rank, as it may have divided its work.
 """
 
-import itertools
 import json
 import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -31,6 +30,7 @@ from elaswave.base.files import write_file
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
+from elaswave.integrations.interface.callers import calling_frame, describe_call
 from elaswave.job import Job
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
@@ -60,6 +60,8 @@ LACKS_SHARE = (
     "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
     "for a replacement"
 )
+SAME_ORDER = "let all ranks call the same collectives in the same order"
+OFFER = "evaluation"  # the kind of all calls of `World.offer`, whose callers compare their names themselves
 NEEDS_RANK = "{call} needs a rank that has failed after the training"
 OF_EVALUATION_MAX = 1 << 16  # journal bytes per collective of an evaluation; larger values keep only their shapes
 
@@ -97,6 +99,18 @@ def _text_of(call: str, value: Any, bytes_max: int) -> str:
         reason = f"outside of a training, a worker sends at most {bytes_max >> 20} MB"
         raise NotElastic("a collective", call, reason, "pass larger values through a file")
     return text
+
+
+def _kind_of(call: str) -> str:
+    """Return a collective's name without the script's line, as ranks may call the same one at different lines."""
+    return call.partition(" at ")[0]
+
+
+def _check_same_kind(call: str, others: Iterable[str]) -> None:
+    """Raise NotElastic if another rank has come to this call with a collective of another kind."""
+    for other in others:
+        if _kind_of(other) != _kind_of(call):
+            raise NotElastic("a collective", call, f"meets {other} of another rank", SAME_ORDER)
 
 
 def _device() -> torch.device:
@@ -235,7 +249,7 @@ def await_files(run: Path, paths: Collection[Path], call: str) -> None:
     """
     deadline = Deadline(elasticity_of({}, os.environ).start_timeout_s)
     pause_s = FIRST_POLL_S
-    while not _are_over(run, paths):
+    while not (all(path.exists() for path in paths) or has_begun(run)):
         if deadline.passed():
             why = "every worker must call it; if one needs longer, raise elasticity.start_timeout_s"
             raise DeadlineExceeded(f"{call} before the training has waited {deadline.timeout_s:g} s: {why}")
@@ -243,19 +257,22 @@ def await_files(run: Path, paths: Collection[Path], call: str) -> None:
         pause_s = min(2 * pause_s, arrival.POLL_S)
 
 
-def _are_over(run: Path, paths: Collection[Path]) -> bool:
-    """Return whether a wait for files is over: all exist, or the training has begun."""
-    return all(path.exists() for path in paths) or has_begun(run)
+def _calls_in(folder: Path) -> Iterator[str]:
+    """Yield the calls with which ranks have come to the collective that has this folder."""
+    for path in folder.glob("[0-9]*"):
+        with path.open(encoding="utf-8") as file:
+            yield file.readline().removesuffix("\n")
 
 
 class BeforeTraining:
     """Collectives before the first training, when the workers aren't connected yet.
 
-    Each worker leaves a file in the run folder, which restarted workers and standbys find, too.
+    Each worker leaves a file in the run folder, which restarted workers and standbys find, too. A file's first line
+    names the call, and the rest is its value.
     """
 
     def __init__(self) -> None:
-        self._numbers = itertools.count(1)
+        self._number = 0  # of the last collective that this process has taken part in
         self._num_exchanges = 0
         self._share_bytes_left: int | None = None
         self._offer_bytes_left = SHARE_BYTES_MAX
@@ -285,10 +302,10 @@ class BeforeTraining:
             )
             raise NotElastic("a collective", call, reason, remedy)
         ranks = self._ranks_of_node() if source is None else [source]
-        files = self._meet(folder, call, self._text_of(call, value), ranks, job)
-        return {rank: states.from_text(path.read_text(), _device()) for rank, path in files.items()} or None
+        texts = self._meet(folder, call, self._text_of(call, value), ranks, job)
+        return {rank: states.from_text(text, _device()) for rank, text in texts.items()} or None
 
-    def offer(self, call: str, parts: list[Any], job: Job | None) -> Values:
+    def offer(self, parts: list[Any], job: Job | None) -> Values:
         """Exchange a list through files, and return the lists by rank; see `World.offer`.
 
         These lists have a size limit of their own, so that they leave room for the script's collectives.
@@ -297,9 +314,7 @@ class BeforeTraining:
         assert folder is not None
         text = states.as_text(parts, self._offer_bytes_left) or ""
         self._offer_bytes_left -= max(len(text), BLOCK_BYTES)
-        texts = {
-            rank: path.read_text() for rank, path in self._meet(folder, call, text, self._ranks_of_node(), job).items()
-        }
+        texts = self._meet(folder, OFFER, text, self._ranks_of_node(), job)
         return {rank: states.from_text(text, _device()) if text else [] for rank, text in texts.items()}
 
     def _text_of(self, call: str, value: Any) -> str:
@@ -321,25 +336,56 @@ class BeforeTraining:
         """Wait for the workers of this node, and for the main worker if its files are visible here."""
         if (folder := arrival.first_folder()) is not None:
             ranks = {*self._ranks_of_node(), *([0] if shares_folder_with_main(folder) else [])}
-            self._meet(folder, "a barrier", "", ranks, job)
+            self._meet(folder, describe_call("barrier", calling_frame()), "", ranks, job)
 
     def _ranks_of_node(self) -> range:
         first = int(hidden_variables.get("RANK", "0")) - int(hidden_variables.get("LOCAL_RANK", "0"))
         return range(first, first + int(hidden_variables.get("LOCAL_WORLD_SIZE", "1")))
 
-    def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> Mapping[int, Path]:
-        """Write this rank's file for the next collective, wait for those of `ranks`, and return their paths."""
-        folder = run / FOLDER / str(next(self._numbers))
-        paths = {rank: folder / str(rank) for rank in ranks}
-        is_over = partial(_are_over, run, paths.values())
+    def _meet(self, run: Path, call: str, text: str, ranks: Collection[int], job: Job | None) -> dict[int, str]:
+        """Write this rank's file for a collective, wait for those of `ranks`, and return their texts.
+
+        Once the training has begun, a call that the initial workers have not made gets none.
+        """
+
+        def is_over() -> bool:
+            folder = run / FOLDER / str(self._number_of(run, call))
+            have_come = all((folder / str(rank)).exists() for rank in (*ranks, launched_rank()))
+            return (have_come and call in _calls_in(folder)) or has_begun(run)
+
         if arrival.is_spare() and not is_over():  # a standby may still have to take a failed worker's rank
             wait_for_rank(job, until=is_over)
+        number = self._number_of(run, call)
+        folder = run / FOLDER / str(number)
         own_path = folder / str(launched_rank())
-        if not (has_begun(run) or own_path.exists() or (arrival.is_spare() and is_over())):
+        if not (has_begun(run) or own_path.exists()):
             folder.mkdir(parents=True, exist_ok=True)
-            write_file(own_path, text)
+            write_file(own_path, f"{call}\n{text}")
+        paths = {rank: folder / str(rank) for rank in ranks}
         await_files(run, paths.values(), call)
-        return {rank: path for rank, path in paths.items() if path.exists()}
+        files = {rank: path.read_text("utf-8").split("\n", 1) for rank, path in paths.items() if path.exists()}
+        if has_begun(run) and _kind_of(call) not in map(_kind_of, _calls_in(folder)):
+            return {}
+        _check_same_kind(call, (other for other, _ in files.values()))
+        self._number = number
+        return {rank: text for rank, (_, text) in files.items()}
+
+    def _number_of(self, run: Path, call: str) -> int:
+        """Return the number of the collective to which a call belongs; for an initial worker, that is the next one.
+
+        A later process may leave out calls that its rank has made, as it finds a cache that the script has filled. So
+        it goes on to the next collective from the same line, or to the first one to which its rank has yet to come.
+        """
+        is_over = has_begun(run)
+        number = self._number + 1
+        while is_over or arrival.has_one_node():  # several nodes may not have agreed on their ranks yet
+            folder = run / FOLDER / str(number)
+            if is_over and not folder.exists():
+                break
+            if not (is_over or (folder / str(launched_rank())).exists()) or call in _calls_in(folder):
+                return number
+            number += 1
+        return self._number + 1
 
 
 class AfterTraining:
@@ -372,35 +418,41 @@ class AfterTraining:
         folder = arrival.first_folder()
         path = folder and folder / FOLDER / f"after-{membership.training_index}-{number}"
         if not membership.has_state:
-            return dict(states.from_text(path.read_text(), _device())) if path and path.exists() else None
-        texts = main_tasks.meetings(membership).gather(call, _text_of(call, [rank, value], VALUE_BYTES_MAX).encode())
-        pairs = [states.from_text(text.decode(), _device()) for text in texts]
+            kind, pairs = states.from_text(path.read_text(), _device()) if path and path.exists() else ("", ())
+            return dict(pairs) if kind == _kind_of(call) else None
+        pairs = _gather_after(membership, call, _text_of(call, [call, rank, value], VALUE_BYTES_MAX))
         if len(pairs) < len(membership.worker_ids) and source not in dict(pairs):
             gather = partial(_gather_json_after, membership)
             restart_from_last_step(main_tasks.last_loop(), NEEDS_RANK.format(call=call), gather)
         if len(pairs) < len(membership.worker_ids) and self._divided_before == membership.training_index:
             raise ConfigError("a collective", call, LACKS_SHARE)
-        if path and rank == 0 and number <= FILES_MAX and (text := states.as_text(pairs, FILE_BYTES_MAX // 16)):
+        is_kept = rank == 0 and number <= FILES_MAX
+        if path and is_kept and (text := states.as_text([_kind_of(call), pairs], FILE_BYTES_MAX // 16)):
             with suppress(OSError):
                 path.parent.mkdir(exist_ok=True)
                 write_file(path, text)
         return dict(pairs)
 
 
+def _gather_after(membership: InterimMembership, call: str, text: str) -> list[Any]:
+    """Gather each worker's `text`, which encodes its call, rank and value; return the pairs of rank and value."""
+    texts = main_tasks.meetings(membership).gather(call, text.encode())
+    rows = [states.from_text(other.decode(), _device()) for other in texts]
+    _check_same_kind(call, (other for other, _, _ in rows))
+    return [[rank, value] for _, rank, value in rows]
+
+
 def _gather_json_after(membership: InterimMembership, value: Any) -> list[Any]:
     return [*map(json.loads, main_tasks.meetings(membership).gather("a restart", json.dumps(value).encode()))]
 
 
-def offer_after_training(membership: InterimMembership, call: str, rank: int, parts: list[Any]) -> Values:
+def offer_after_training(membership: InterimMembership, rank: int, parts: list[Any]) -> Values:
     """Exchange a list after a training, and return the lists by rank; see `World.offer`.
 
     Later workers don't come here, so nothing is counted or left for them.
     """
-    text = states.as_text([rank, parts], VALUE_BYTES_MAX) or _text_of(call, [rank, []], VALUE_BYTES_MAX)
-    return dict(
-        states.from_text(text.decode(), _device())
-        for text in main_tasks.meetings(membership).gather(call, text.encode())
-    )
+    text = states.as_text([OFFER, rank, parts], VALUE_BYTES_MAX) or _text_of(OFFER, [OFFER, rank, []], VALUE_BYTES_MAX)
+    return dict(_gather_after(membership, OFFER, text))
 
 
 def check_none_has_failed() -> None:

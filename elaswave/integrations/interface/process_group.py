@@ -9,7 +9,7 @@ In an epoch's last step, the rows of a smaller batch are repeated or cut to fit 
 gather of uneven parts does the same with a warning, and a broadcast raises an error.
 
 In a batch, `all_reduce`, `reduce` and `broadcast` take a tensor of more than 2^18 elements in slices, and need about
-three times its memory on any number of ranks. It must have the same size on all of them. Smaller tensors, subgroups,
+four times its memory on any number of ranks. It must have the same size on all of them. Smaller tensors, subgroups,
 model-parallel groups, a job that has shrunk, and reductions outside of batches need up to three times the tensor for
 each rank.
 """
@@ -283,6 +283,8 @@ class RankGroup(_AnyGroup):
         return result
 
     def _reduced(self, operation: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
+        if self.size() > 1 and (tensor.is_sparse or (tensor.is_floating_point() and tensor.itemsize == 1)):
+            raise NotElastic("a collective", f"dist.{operation}", "has a sparse or float8 tensor", "convert it first")
         if self._is_sliced(tensor):
             return self._in_slices(operation, tensor, partial(_reduced, operation, opts=opts))
         parts = self._of_all(operation, tensor.detach(), needs_all=False)

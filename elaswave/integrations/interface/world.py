@@ -38,6 +38,7 @@ from elaswave.job import Job, loop_of
 from elaswave.launch.worker import arrival, successor
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.exit_report import is_worker, this_worker
+from elaswave.run.run_folder import has_begun
 from elaswave.script.assigned import assigned
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.loop import Loop
@@ -190,12 +191,12 @@ class World:
     def rank_for_early_work(self, *, waits: bool = True) -> int | None:
         """Return the rank whose part of the work this worker does before the first training; None if undivided.
 
-        A replacement does that part again, so a standby `waits` here for its rank.
+        A replacement does that part again, so a standby `waits` here for its rank; else only until the training begins.
         """
         if not self.divides_early_work:
             return None
-        if waits and arrival.is_spare():
-            exchange.wait_for_rank(self._role.job)
+        if arrival.is_spare():
+            exchange.wait_for_rank(self._role.job, until=lambda: not waits and has_begun(arrival.first_folder()))
         self.begin_batch()
         self._before.begin_share()
         return 0 if successor.is_successor() else exchange.launched_rank()
@@ -507,14 +508,14 @@ class World:
         values = self.collectives.collect(name, value, source=source)
         return values[source % len(values)]  # the list may hold only the source's value
 
-    def offer(self, call: str, rank: int, parts: list[Any]) -> exchange.Values:
+    def offer(self, rank: int, parts: list[Any]) -> exchange.Values:
         """Exchange a list with the present workers, and return the lists by rank.
 
         Call this only where `can_meet_outside`. A list that can't be sent arrives empty.
         """
         if (membership := self.interim_membership) is not None:
-            return exchange.offer_after_training(membership, call, rank, parts)
-        return self._before.offer(call, parts, self._role.job)
+            return exchange.offer_after_training(membership, rank, parts)
+        return self._before.offer(parts, self._role.job)
 
     def expect_collective_in_backward(self) -> None:
         """Stop overlapping this step's gradient reduction with backward passes, which may call a collective."""

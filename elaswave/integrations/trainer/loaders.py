@@ -21,6 +21,7 @@ from elaswave.integrations.interface.launched import world
 from elaswave.integrations.interface.own_loaders import LoaderHook, divides_itself, has_stream, loader_of_job
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.trainer.attributes import mark_attributes, replaced
+from elaswave.script.assigned import assigned
 from elaswave.script.data.batch_size import batch_size_of, with_batch_size
 
 PREPARATION = "_elaswave_preparation"  # the attribute of an accelerator that has its `Preparation`
@@ -30,6 +31,7 @@ UNSPLIT = (
     "leave it out, and give each rank its own batch size",
 )
 CHANGED = ("has no effect where a worker loads the batches of other ranks", "make that change before it is prepared")
+NESTED = ("gives each rank the batches of all", "prepare it in the method that returns the outer loader")
 
 
 class Origin(NamedTuple):
@@ -54,7 +56,10 @@ class RankLoader(DataLoaderShard):
 
 
 class EvaluationLoader(DataLoaderShard):
-    """A rank's prepared evaluation loader. Where the ranks can't divide the work, a loop over it gets all batches."""
+    """A rank's prepared evaluation loader, or one that the script has prepared itself before the first training.
+
+    Where the ranks can't divide the work, a loop over it gets all batches.
+    """
 
     _is_read_in_batches = False  # the script has looped over it within a batch
 
@@ -70,13 +75,17 @@ class EvaluationLoader(DataLoaderShard):
     def __iter__(self) -> Generator[Any, None, None]:
         rank = divided_work.rank_for_loop(world, "the loop over an evaluation loader")
         if rank is None:
+            if world.imitated is not None and world.is_loading:
+                launched.report_difference(NotElastic("a prepared loader", "read by another loader", *NESTED))
             self._is_read_in_batches |= world.place is Place.BATCH
             if not world.is_repeating:
                 world.tell(divided_work.ALL_BATCHES)
             yield from checked_whole_of(self)
             return
         self.batch_sampler.process_index = rank % self.batch_sampler.num_processes
-        with world.in_share():
+        # `keeping_order` has taken the generator from the sampler by which Accelerate gives all ranks one order.
+        synchronized = {} if self.synchronized_generator is None else {"generator": self.synchronized_generator}
+        with world.in_share(), assigned(get_sampler(whole_of(self)), **synchronized):
             yield from super().__iter__()
 
 
@@ -125,7 +134,8 @@ class Preparation:
         if isinstance(loader, DataLoaderAdapter):
             return self._prepare(loader, *args, **more)
         own = self._of_rank(loader, *args, **more) if self.is_for_rank and world.size > 1 else None
-        if self.is_for_evaluation and not (has_stream(loader) or self._config.dispatch_batches):
+        is_early = own is None and self._group_size == 1 and world.divides_early_work
+        if (self.is_for_evaluation or is_early) and not (has_stream(loader) or self._config.dispatch_batches):
             with world.alone(False), data_parallel.keeping_order(loader):
                 own = _as(EvaluationLoader, self._prepare(loader, *args, **more))
         divided = self._with_batches_of_ranks(loader)
@@ -196,8 +206,8 @@ def hook_of(trainer: Any, get_train_dataloader: Callable[[], Any]) -> LoaderHook
 
 def loader_for_job(own: Any, hook: LoaderHook, group_size: int) -> Any:
     """Return the loader whose batches the job shares out, given what `get_train_dataloader` has returned here."""
-    if type(own) is WholeLoader:
-        return own
+    if type(own) in (WholeLoader, EvaluationLoader):
+        return checked_whole_of(own)
     origin = vars(own).get(ORIGIN) if is_prepared(own) else None
     if origin is not None and _is_divided_by_accelerate_alone(own, origin):
         return origin.whole

@@ -13,6 +13,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import divided_work, exchange, launched
 from elaswave.integrations.interface.places import Place
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
+from elaswave.run.run_folder import mark_begun
 from elaswave.script.legacy import corrections
 
 accelerate = Lazy("accelerate")
@@ -150,3 +151,30 @@ def test_a_new_worker_divides_a_loop_after_a_training_only_if_the_others_have(tm
     exchange.note_divided_loop_after(after[1])
     worlds = [SimpleNamespace(place=Place.OUTSIDE, loop=None, interim_membership=membership) for membership in after]
     assert [*map(divided_work.divides_loop, worlds)] == [False, True]
+
+
+def test_early_calls_match_only_their_kind_also_for_a_process_that_leaves_some_out(tmp_path, monkeypatch):
+    def broadcasts(rank, *calls):
+        monkeypatch.setattr(exchange, "launched_rank", lambda: rank)
+        before = exchange.BeforeTraining()
+        return [before.exchange(call, call, None, source=0) for call in calls]
+
+    monkeypatch.setattr(exchange.arrival, "first_folder", lambda: tmp_path)
+    broadcasts(0, "cached at a:1", "sent at a:2", "sent at a:3")
+    assert broadcasts(0, "sent at a:3", "sent at a:4") == [{0: "sent at a:3"}, {0: "sent at a:4"}]  # it has restarted
+    assert broadcasts(1, "cached at a:9") == [{0: "cached at a:1"}]
+    with pytest.raises(NotElastic, match="meets cached at a:1"):
+        broadcasts(2, "sent at a:2")
+    mark_begun(tmp_path)
+    assert broadcasts(1, "new at a:5", "sent at a:3") == [None, {0: "sent at a:3"}]
+
+
+def test_a_loader_that_the_script_has_prepared_early_trains_every_row(tmp_path, monkeypatch):
+    monkeypatch.setattr(type(launched.world), "divides_early_work", True)
+    arguments = elastic.TrainingArguments(str(tmp_path), use_cpu=True, num_train_epochs=1, save_strategy="no")
+    trainer = elastic.Trainer(Counter(), arguments, train_dataset=(rows := [{"shard": row} for row in range(6)]))
+    loader = trainer.accelerator.prepare(torch.utils.data.DataLoader(rows))
+    assert len(loader.batch_sampler) == 2
+    trainer.get_train_dataloader = lambda: loader
+    assert trainer.train().global_step == 2
+    assert trainer.model.rows.all()

@@ -46,6 +46,9 @@ def test_the_group_keeps_torchs_contract_or_refuses(accelerator, tmp_path):
     for number, kind in ((40_000, torch.half), (2**24 + 1, torch.int64)):
         dist.all_reduce(tensor := torch.tensor(number, dtype=kind), dist.ReduceOp.AVG)
         assert tensor.item() == number
+    for unfit in (torch.eye(2).to_sparse(), torch.ones(1).to(torch.float8_e4m3fn)):
+        with pytest.raises(NotElastic, match="sparse or float8"):
+            dist.all_reduce(unfit)
     with pytest.raises(NotElastic, match="class"):
         dist.all_gather_object([None, None], {"size": os.terminal_size((1, 2))})
     with pytest.raises(NotElastic, match="no_dist"):

@@ -108,13 +108,13 @@ class OutsideRanks:
         """
         if not self.are_real:
             return None
-        offers = world.offer(call, self.rank, [call, value])
+        offers = world.offer(self.rank, [call, value])
         is_complete = len(offers) == world.job_size
         if is_complete and all(offer[:1] == [call] for offer in offers.values()):
             return [offers[rank][1] for rank in sorted(offers)]
         self.are_real = False
         if all(offers.values()):  # no worker has sent `GIVES_UP` yet
-            world.offer(call, self.rank, GIVES_UP)
+            world.offer(self.rank, GIVES_UP)
         elif is_complete:
             world.tell(ALONE.format(why=UNSENT))
         return None
@@ -123,7 +123,7 @@ class OutsideRanks:
         """End the shared evaluation, and tell the workers that may still wait in an exchange."""
         if self.are_real:
             self.are_real = False
-            world.offer("the end of an evaluation", self.rank, GIVES_UP)
+            world.offer(self.rank, GIVES_UP)
 
     def find_main(self) -> None:
         """Update this worker's rank after a training, once the workers have given up sharing.
