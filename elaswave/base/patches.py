@@ -11,12 +11,15 @@ from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from elaswave.base import tried_sources
 from elaswave.base.foreign_code import exists, source_digest
 from elaswave.base.lightning_names import as_chosen, distribution_of
 from elaswave.base.releases import TESTED, Release, install_advice, installed, release_of
 from elaswave.errors import NotElastic
 
 PACKAGE = Path(__file__).parents[1]
+UNTESTED = "has untested changes"
+TRY_IT = "to make it elastic, run `elaswave doctor SCRIPT` once on each host"
 
 in_use: dict[str, "Patch"] = {}  # by name, the patches of this process
 
@@ -83,12 +86,18 @@ class Patch:
     def changed_source(self) -> str | None:
         """Return a message if the installed library has changed a method that elaswave replaces whole, or else None.
 
-        This is the part of `problem` that imports nothing.
+        A change that has passed `elaswave doctor SCRIPT` doesn't count. This part of `problem` imports nothing.
         """
-        for target, digests in self.rewrites.items():
-            if source_digest(as_chosen(target)) not in digests:
-                return f"has an untested {target.replace(':', '.')}, which elaswave replaces"
-        return None
+        for target in self.rewrites:
+            if source_digest(as_chosen(target)) is None:
+                return f"has no {target.replace(':', '.')}, which elaswave replaces"
+        return None if all(map(tried_sources.is_allowed, self.untested_sources())) else UNTESTED
+
+    def untested_sources(self) -> list[str]:
+        """Return `METHOD-DIGEST` for each method in `rewrites` whose installed source is not a tested one."""
+        found = {target: source_digest(as_chosen(target)) for target in self.rewrites}
+        untested = [target for target, digests in self.rewrites.items() if found[target] not in digests]
+        return [f"{target.replace(':', '.')}-{found[target]}" for target in untested]
 
     def _is_required(self, target: str) -> bool:
         """Return whether the installed release must have a target, which `since` may require only of later releases."""
@@ -96,7 +105,8 @@ class Patch:
         return all(release >= first for group, first in self.since.items() if target in _expanded(group))
 
     def error(self, problem: str) -> NotElastic:
-        return NotElastic(distribution_of(self.package), installed(self.package), problem, self.remedy)
+        remedy = TRY_IT if problem == UNTESTED else self.remedy
+        return NotElastic(distribution_of(self.package), installed(self.package), problem, remedy)
 
     def check(self) -> None:
         """Raise ConfigError if the installed release doesn't fit; from now on the patch counts as in use."""

@@ -17,7 +17,7 @@ from typing import Any
 
 from elaswave.base.file_lock import LEASE_S
 from elaswave.base.formatting import size
-from elaswave.base.patches import declared_patches
+from elaswave.base.patches import TRY_IT, UNTESTED, declared_patches
 from elaswave.base.releases import (
     PYTHON,
     TESTED,
@@ -103,7 +103,8 @@ def patch_findings() -> Iterator[Finding]:
         else:  # CUDA's patches aren't probed, as a torch for CPUs lacks their targets
             state = (patch.name not in CUDA_PATCHES and patch.problem()) or "is not tested"
         if state:
-            problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {state}", patch.remedy))
+            remedy = f"{TRY_IT}, or {patch.remedy}" if state == UNTESTED else patch.remedy
+            problems.append(Finding("patches", Level.WARNING, f"{patch.package} {version} {state}", remedy))
     yield from dict.fromkeys(problems) or [
         Finding("patches", Level.OK, f"all {len(patches)} have their tested releases")
     ]
@@ -476,6 +477,8 @@ The rows of the table for SCRIPT:
   end of the script: whether the runs have reached it, or else the last step and
       the lines after the training. Branches of the loop that only later steps
       take are not listed
+  untested release: only if the script uses a framework with untested changes;
+      whether this user's later jobs on this host are elastic with it
 
 A row with several numbers shows the one that agrees least, and how many share
 its verdict. In report.json, is_compared is false for a row that could not be

@@ -34,6 +34,7 @@ from typing import Any
 from torch.utils._pytree import tree_map_only
 
 from elaswave import __version__
+from elaswave.base import tried_sources
 from elaswave.base.formatting import text_table
 from elaswave.base.log import log
 from elaswave.base.releases import TESTED, installed
@@ -54,6 +55,7 @@ from elaswave.cli.trial_table import (
     main_worker_row,
     uncompared_rows,
     why_not_elastic,
+    why_not_proven,
     world_size_row,
 )
 from elaswave.cli.trial_training import Training
@@ -90,6 +92,8 @@ def run_trial(
         preflight.check_torch(trial.words)
         rows += _examine(trial, runs)
         environment = dict(os.environ)
+    if sources := runs["elaswave"].untested_sources:
+        rows.append(remember_if_proven(sources, rows))
     is_ok = not any(row.is_problem for row in rows)
     report = {
         "ok": is_ok,
@@ -109,6 +113,22 @@ def run_trial(
         print(conclusion(rows, short_path(trial.folder)))
         print(f"to attach to a bug report: {short_path(path)}")
     return int(not is_ok)
+
+
+def remember_if_proven(sources: Sequence[str], rows: Sequence[Row]) -> Row:
+    """Remember a framework's untested sources if the table's rows prove them, and return a row that tells so."""
+    row = partial(Row, "untested release", "")
+    folder = tried_sources.folder()
+    if all(map(tried_sources.has_passed, sources)):
+        return row("accepted", f"by an earlier trial; to take that back, delete {folder}")
+    if why := why_not_proven(rows):
+        return row("refused", f"{', '.join(sources)}: jobs still fall back, as {why}", is_problem=True)
+    try:
+        tried_sources.remember(sources)
+    except OSError as error:
+        remark = f"it has passed, but {folder} can't be written ({error.strerror}); set XDG_STATE_HOME"
+        return row("refused", remark, is_problem=True)
+    return row("accepted", f"your later jobs on this host are elastic with it; noted in {folder}")
 
 
 def write_report(

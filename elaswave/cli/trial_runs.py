@@ -15,6 +15,7 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.process_watch import ProcessWatch
 from elaswave.base.processes import kill_session
+from elaswave.base.tried_sources import TRIAL_VARIABLE
 from elaswave.cli.agents import JobSpec, agent_environment, torchrun_words
 from elaswave.cli.run import job_variables
 from elaswave.cli.trial_training import Training, training_of
@@ -51,7 +52,6 @@ OFFLINE_TRACKERS = {
 }
 KILL = '[[fault]]\nwhat = "kill"\nranks = [{rank}]\nstep = {step}\nphase = "forward"\n'
 ACCUMULATION_MAX = 256  # steps of a job for one of its optimizer; bounds a run whose optimizer is never seen
-OWNER_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the processes of all runs, as forks show their server's variables
 AGENT_MODULES = ("torch.distributed.launcher", "elaswave.launch.agent.local_agent", "elaswave.control.service.node")
 SEARCH_SHARE = 0.1  # of the timeout, for the updates between the compared ones and a checkpoint
 GIVEN_UP = re.compile(r"elaswave: (.* is not replaced any more.*)")  # an agent's lines, as is the next
@@ -70,6 +70,7 @@ class TrialRun:
     problem: str  # why it has not come to its last step, or to the script's end
     has_ended: bool = False  # the script has come to its end
     milestones: Sequence[Milestone] = ()
+    untested_sources: Sequence[str] = ()  # of the frameworks with which it has trained
     compared_step: int | None = None  # the job's step that ends the compared updates; None if it had fewer
     last_step: int = 0  # the job's last one that another update has followed
 
@@ -105,7 +106,7 @@ class Trial:
                 yield replace(self, server=server, earlier_sandboxes=[sandbox]) if is_ready else self
             finally:
                 server.stop()
-                _end_processes_with(f"{OWNER_VARIABLE}={self.folder}")
+                _end_processes_with(f"{TRIAL_VARIABLE}={self.folder}")
 
     @contextlib.contextmanager
     def sandbox(self, folder: Path) -> Iterator[dict[str, str]]:
@@ -124,7 +125,7 @@ class Trial:
 
     def end_processes(self, launcher: subprocess.Popen[bytes]) -> None:
         """Kill the launcher and all processes that this trial has started, except the fork server."""
-        _end_processes_with(f"{OWNER_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
+        _end_processes_with(f"{TRIAL_VARIABLE}={self.folder}", None if self.server is None else self.server.pid)
         launcher.kill()
         launcher.wait()
 
@@ -209,7 +210,7 @@ class Trial:
 
     def _own_variables(self) -> dict[str, str]:
         """Return the variables that mark a trial run's processes for the cleanup, and keep its trackers offline."""
-        variables = {OWNER_VARIABLE: str(self.folder), bootstrap.PARENT_PID: str(os.getpid())}
+        variables = {TRIAL_VARIABLE: str(self.folder), bootstrap.PARENT_PID: str(os.getpid())}
         # The sandbox would take a new folder for the user's secret for a temporary one, and remove it under other jobs.
         return variables | OFFLINE_TRACKERS | variables_on_one_machine()
 
@@ -242,6 +243,7 @@ class Trial:
             problem=problem,
             has_ended=has_ended,
             milestones=read_milestones(folder),
+            untested_sources=sorted({source for entry in measurements for source in entry.untested_sources}),
             compared_step=min((entry.job_step for entry in measurements if entry.step == STEPS), default=None),
             last_step=max((entry.job_step for entry in measurements), default=0),
         )

@@ -198,6 +198,20 @@ def _is_replaced(healthy: TrialRun, killed: TrialRun) -> bool:
     return len({commit.worker_id for commit in killed.history.commits}) > first_workers
 
 
+def why_not_proven(rows: Sequence[Row]) -> str:
+    """Return why the table doesn't show that the steps equal torchrun's and survive a kill; empty if it does.
+
+    Agreement in the mean is not enough, as it would hide a small change.
+    """
+    if any(row.is_problem for row in rows):
+        return "there are problems"
+    if not any(row.what == "size of an update" and row.remark.startswith("agrees") for row in rows):
+        return "no run under torchrun has made the same updates; try an unedited script with a seed and no dropout"
+    if not any(row.what == "bitwise identical" and row.ours == "yes" for row in rows):
+        return "no run with a kill was bitwise identical; try two workers, a seed, and the default numerics"
+    return ""
+
+
 def conclusion(rows: Sequence[Row], logs: str) -> str:
     """Return the doctor's last line: there are problems, with `logs` as the folder to look in, or none was found."""
     if any(row.is_problem for row in rows):

@@ -34,8 +34,9 @@ These are for what must be known before a config is read. Set them for `torchrun
 - `ELASWAVE_UNDERSTUDY_ON_HOST`: accepted, without effect.
 
 ElasWave also follows `OMP_NUM_THREADS` (`elaswave run` sets 1, as torchrun does), `CUDA_VISIBLE_DEVICES`,
-`WANDB_RUN_ID`, [`NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME`](running.md#which-network-the-workers-use), `OTEL_*`
-and, for cached tokens, `XDG_CACHE_HOME`.
+`WANDB_RUN_ID`, [`NCCL_SOCKET_IFNAME` and `GLOO_SOCKET_IFNAME`](running.md#which-network-the-workers-use), `OTEL_*`,
+`XDG_CACHE_HOME` for cached tokens, and `XDG_STATE_HOME` for
+[accepted releases](compatibility.md#accept-a-changed-release).
 
 ### For your script to read
 

@@ -17,7 +17,11 @@ from elaswave.base.foreign_code import source_digest
 from elaswave.base.lightning_names import STANDALONE_NAMES
 from elaswave.base.patches import PACKAGE, Patch, declared_patches
 from elaswave.base.releases import NEWEST_TESTED, TESTED, install_advice, release_of
+from elaswave.base.tried_sources import TRIAL_VARIABLE
+from elaswave.cli.doctor_script import remember_if_proven
+from elaswave.cli.trial_comparison import Row
 from elaswave.errors import ConfigError
+from elaswave.launch.worker.trial import _untested_sources_in_use
 
 DECLARED = [(str(path), patch) for path, patch in declared_patches()]
 INTERNALS = {patch.name.removesuffix("-internals"): patch for path, patch in DECLARED if path == "base/internals.py"}
@@ -193,7 +197,7 @@ def test_only_tensor_parallelism_needs_the_tested_source_of_its_method(monkeypat
     monkeypatch.setattr(patches, "in_use", {})
     monkeypatch.setattr(patches, "source_digest", lambda name: "" if "_prepare_tp" in name else source_digest(name))
     assert [INTERNALS[name].problem() for name in ("accelerate", "accelerator", "trainer")] == [None] * 3
-    with pytest.raises(ConfigError, match=r"has an untested .*_prepare_tp"):
+    with pytest.raises(ConfigError, match="has untested changes"):
         adapter.Accelerator._prepare_tp(None)
 
 
@@ -234,6 +238,7 @@ OF_LIBRARY = Patch(
 @pytest.fixture
 def install(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setattr(patches, "in_use", {})
     yield (tmp_path / "library.py").write_text
     sys.modules.pop("library", None)
@@ -247,8 +252,8 @@ def install(tmp_path, monkeypatch):
         ("self._loss, ", "self._losses, ", "has no library.Trainer._loss"),
         ("def _clip", "def _clip_norm", "has no library.Trainer._clip"),
         ("def _run", "def run", "has no library.Trainer._run"),
-        ("range(steps)", "range(steps + 1)", "has an untested library.Trainer._run"),
-        ("self._clip()", "    self._clip()", "has an untested library.Trainer._run"),
+        ("range(steps)", "range(steps + 1)", "has untested changes"),
+        ("self._clip()", "    self._clip()", "has untested changes"),
         ('"""Train."""', "# trains", None),
         ("steps: int)", "\n        steps: float,\n    ) -> None", None),
     ],
@@ -258,11 +263,35 @@ def test_a_change_of_a_library_is_noticed(old, new, problem, is_imported, instal
     if is_imported:
         import_module("library")
     if problem:
-        with pytest.raises(ConfigError, match=f"{problem}, .*; pip install "):
+        with pytest.raises(ConfigError, match=f"{problem}(, .*; pip install |; .* `elaswave doctor SCRIPT`)"):
             OF_LIBRARY.check()
     else:
         assert OF_LIBRARY.problem() is None, source_digest("library:Trainer._run")
         assert ("library" in sys.modules) == is_imported
+
+
+def test_a_changed_method_is_accepted_once_the_doctor_has_proven_it(install, tmp_path, monkeypatch):
+    install(LIBRARY.replace("range(steps)", "range(steps + 1)"))
+    monkeypatch.setattr("elaswave.launch.worker.trial.in_use", patches.in_use)
+    with monkeypatch.context() as trial:
+        trial.setenv(TRIAL_VARIABLE, "folder")
+        OF_LIBRARY.check()
+    assert _untested_sources_in_use() == [], "the script has only imported it"
+    _trainer = object.__new__(import_module("library").Trainer)
+    sources = _untested_sources_in_use()
+    same, bits = Row("size of an update", "1", "1", "agrees in 12 steps"), Row("bitwise identical", "", "yes")
+    rough, problem = replace(same, remark="within a factor of 1.5"), Row("evaluation", "1", "2", is_problem=True)
+    for rows in ([same], [bits], [rough, bits], [same, bits, problem]):
+        assert remember_if_proven(sources, rows).is_problem
+    (tmp_path / "state").write_text("no folder")
+    assert "can't be written" in remember_if_proven(sources, [same, bits]).remark
+    assert OF_LIBRARY.problem() == patches.UNTESTED
+    (tmp_path / "state").unlink()
+    assert not remember_if_proven(sources, [same, bits]).is_problem
+    assert OF_LIBRARY.problem() is None
+    install(LIBRARY.replace("range(steps)", "range(steps + 2)"))
+    foreign_code._source_of.cache_clear()
+    assert OF_LIBRARY.problem() == patches.UNTESTED
 
 
 def test_a_name_may_move_to_a_base_and_is_needed_only_for_its_releases_and_class(install):

@@ -16,6 +16,7 @@ PARAMETERS = "all parameters"
 DEVICE = "device"
 DENORMALS = "denormals"  # told by a worker whose processor can't flush them
 CUT = "and more"  # sent by a worker that has left out names for lack of space
+RESTARTING = "processes"  # in the address of a node that joins in place of its processes, as they aren't elastic
 SHOWN_MAX = 3  # differences named in the error; many have the same cause
 _GROUPS = "optimizer.groups."
 _RATES = "optimizer.rates."
@@ -28,6 +29,8 @@ def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: boo
 
     `formed` says that `reference` is a member of the job, not just the first newcomer.
     """
+    if (RESTARTING in reference.address) != (RESTARTING in join.address):
+        return "the script is elastic on some hosts only; the output of the others says why it isn't there"
     if loopback := _loopback_between_hosts(reference.address, join.address):
         return (
             f"worker {worker_id} is on another host than the job's first one, and one of the two listens at "

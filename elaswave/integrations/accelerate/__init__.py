@@ -217,7 +217,7 @@ class Accelerator(accelerate.Accelerator):
 
         That would match the parameters of optimizers anew by their addresses, which empty shards share.
         """
-        ACCELERATOR_TP_INTERNALS.check()
+        check_releases(ACCELERATOR_TP_INTERNALS)
         return args
 
     def register_for_checkpointing(self, *objects: Any) -> None:

@@ -45,6 +45,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.automodel import experts, settings
 from elaswave.integrations.automodel.checkpoints import Checkpoints
 from elaswave.integrations.automodel.expert_parallelism import ExpertParallelism
+from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.launch.worker.arrival import starts_as_main
 from elaswave.script.loop.step import Step
@@ -79,7 +80,7 @@ OTHER_BALANCE = (
     "balances the experts over other samples of the same step; ELASWAVE_OWN_PROCESSES=1 gives plain Automodel's"
 )
 
-AUTOMODEL_INTERNALS.check()
+check_releases(AUTOMODEL_INTERNALS)
 AUTOMODEL_RECIPE.check()
 
 

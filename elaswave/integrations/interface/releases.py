@@ -6,8 +6,9 @@ from functools import cache
 from inspect import Parameter
 
 from elaswave.base.log import log
-from elaswave.base.patches import Patch
+from elaswave.base.patches import Patch, in_use
 from elaswave.base.releases import TESTED, installed
+from elaswave.base.tried_sources import has_passed
 from elaswave.launch.worker.arrival import starts_as_main
 
 
@@ -19,7 +20,7 @@ def check_releases(internals: Patch, classes: Collection[type] = (), own_methods
     """
     internals.check()
     version = installed(internals.package)
-    if version is None or internals.is_tested_with(version):
+    if version is None or (internals.is_tested_with(version) and not internals.untested_sources()):
         return
     for kind in classes:
         for problem in _incompatibilities(kind, own_methods):
@@ -29,8 +30,12 @@ def check_releases(internals: Patch, classes: Collection[type] = (), own_methods
 
 @cache
 def _warn_once(package: str, version: str) -> None:
+    """Log that a release is not tested, and either that it has passed the doctor, or which releases are tested."""
+    sources = [source for patch in in_use.values() if patch.package == package for source in patch.untested_sources()]
+    is_tried = any(map(has_passed, sources))
+    advice = "it has passed `elaswave doctor`" if is_tried else f"{TESTED[package].requirement(package)} is"
     if starts_as_main():
-        log.warning(f"{package} {version} is not tested with this release; {TESTED[package].requirement(package)} is")
+        log.warning(f"{package} {version} is not tested with this release; {advice}")
 
 
 def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:

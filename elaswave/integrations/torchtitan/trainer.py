@@ -33,6 +33,7 @@ from elaswave.base.internals import TORCHTITAN_INTERNALS
 from elaswave.base.log import log
 from elaswave.base.patches import Patch
 from elaswave.config import Numerics
+from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.interface.runtime import ShardedRuntime
 from elaswave.integrations.torchtitan import recipe
 from elaswave.integrations.torchtitan.checkpoints import Checkpoints
@@ -59,7 +60,7 @@ TORCHTITAN_TRAINER = Patch(
     switch="`ELASWAVE_OWN_PROCESSES=1`: torchtitan keeps its processes, and all start again after a failure.",
 )
 
-TORCHTITAN_INTERNALS.check()
+check_releases(TORCHTITAN_INTERNALS)
 TORCHTITAN_TRAINER.check()
 
 COUNTS = "tokens_per_expert_E"  # a buffer of each router

@@ -96,7 +96,7 @@ def prepare_construction(trainer: Any, args: Any) -> None:
     classes = {base.__name__ for base in type(trainer).__mro__ if base.__module__.startswith("trl.")}
     check_releases(TRL_INTERNALS.for_classes(classes))
     if uses_servers(args):
-        TRL_SERVER_INTERNALS.check()
+        check_releases(TRL_SERVER_INTERNALS)
         from elaswave.integrations.trl.generation import before_construction
 
         before_construction(trainer)

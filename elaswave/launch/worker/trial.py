@@ -20,8 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.foreign_code import resolve
 from elaswave.base.heap import live_instances
-from elaswave.base.patches import Patch
+from elaswave.base.lightning_names import as_chosen
+from elaswave.base.patches import Patch, in_use
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import trial_files, trial_observers
 from elaswave.launch.worker.exit_report import this_worker
@@ -61,6 +63,7 @@ class Measurement:
     world_size: int  # of torch's default process group; 1 without one, and in a job
     has_drawn: bool  # random numbers, or its order of samples
     seed: int
+    untested_sources: Sequence[str] = ()  # of the frameworks that the script uses; only in the first step
 
 
 def read_measurements(folder: Path) -> list[Measurement]:
@@ -145,6 +148,7 @@ class Probe:
             world_size=distributed.get_world_size() if has_group else 1,
             has_drawn=self._shuffles or self._generators() != call.generators,
             seed=self._torch.initial_seed(),
+            untested_sources=_untested_sources_in_use() if call.step == 1 else (),
         )
         with Path(self._plan.folder, f"steps-{os.getpid()}.jsonl").open("a") as file:
             file.write(json.dumps(asdict(measurement)) + "\n")
@@ -164,6 +168,19 @@ class Probe:
         drawing = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
         samplers = live_instances(data.Sampler)
         return any(isinstance(sampler, drawing) or getattr(sampler, "shuffle", False) for sampler in samplers)
+
+
+def _untested_sources_in_use() -> list[str]:
+    """Return the untested sources of the patches whose classes have instances.
+
+    A trial says nothing about a framework that the script has only imported.
+    """
+    sources = []
+    for patch in [patch for patch in in_use.values() if patch.untested_sources()]:
+        owners = {kind for target in patch.rewrites for kind in resolve(as_chosen(target).rpartition(".")[0])}
+        if any(live_instances(kind) for kind in owners if isinstance(kind, type)):
+            sources += patch.untested_sources()
+    return sources
 
 
 def install(words: Sequence[str]) -> None:

@@ -6,7 +6,9 @@ from collections.abc import Mapping
 import pytest
 
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, PARAMETERS, SCRIPT, mismatch
+from elaswave.control.protocol.codec import to_json
 from elaswave.control.protocol.messages import Join
+from elaswave.launch.restarts.agent.rounds import Announcement
 
 
 def worker(versions: Mapping[str, str], digest: str = "d") -> Join:
@@ -22,6 +24,11 @@ def told(ours: Mapping[str, str], theirs: Mapping[str, str], *, formed: bool = T
 def test_equal_workers_fit():
     one, other = (worker({"torch": "2", "training.seed": "8"}) for _ in range(2))
     assert mismatch(one, other, "0" * 12) is None
+
+
+def test_a_host_that_has_fallen_back_is_named_as_the_cause():
+    node = Join(address=to_json(Announcement(host="a", port=1, processes=2)))
+    assert "elastic on some hosts only" in mismatch(worker({"torch": "2"}), node, "w")
 
 
 def test_versions_come_before_settings():

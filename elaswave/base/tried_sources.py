@@ -1,0 +1,36 @@
+"""Remembers for this user which changed methods of a framework have passed `elaswave doctor SCRIPT`.
+
+Each is an empty file, whose name has the method and the digest of its source. So nothing can be damaged or half
+written, and doctors that run at once don't disturb each other. Each release of ElasWave has a folder of its own.
+"""
+
+import os
+from collections.abc import Iterable
+from pathlib import Path
+
+from elaswave import __version__
+
+TRIAL_VARIABLE = "ELASWAVE_TRIAL_FOLDER"  # marks the doctor's processes, as forks show their server's variables
+
+
+def folder() -> Path:
+    """Return the folder with the files. As the XDG rules demand, a relative `XDG_STATE_HOME` is ignored."""
+    chosen = os.environ.get("XDG_STATE_HOME", "")
+    states = chosen if os.path.isabs(chosen) else os.path.expanduser("~/.local/state")
+    return Path(states, "elaswave", "tried", __version__)
+
+
+def has_passed(source: str) -> bool:
+    return os.path.isfile(folder() / source)
+
+
+def is_allowed(source: str) -> bool:
+    """Return whether a job may rely on an untested source: it has passed, or the doctor is trying it now."""
+    return TRIAL_VARIABLE in os.environ or has_passed(source)
+
+
+def remember(sources: Iterable[str]) -> None:
+    """Note that these sources have passed; raise OSError if that can't be written."""
+    folder().mkdir(parents=True, exist_ok=True)
+    for source in sources:
+        (folder() / source).write_bytes(b"")
