@@ -97,6 +97,7 @@ class Elastic(_AnyTrainer):
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
         adopt_timeout(args.ddp_timeout_delta)
+        launched.review_broadcast(args.ddp_broadcast_buffers)
         check_assigned_methods()
         drop_repeated_hooks()
         self.__sharding = take_sharding(args)

@@ -15,7 +15,7 @@ FRAMEWORKS = ("trainer", "accelerate", "lightning", "fabric")
 CONFIGURATIONS = ("lightning-hooks", "trainer-fsdp", "accelerate-fsdp")
 VARIANTS = [f"{framework}-{option}" for option in ("three", "kill") for framework in FRAMEWORKS]
 """These may have all the differences of their framework, and the list has only their further ones."""
-VARIANTS += ["lightning-hooks-accumulates"]
+VARIANTS += ["lightning-hooks-accumulates", "lightning-reloads"]
 COMPARED_MIN = {"state": 300, "calls": 90}  # attributes and calls; an observer that sees nothing finds nothing
 
 

@@ -127,6 +127,7 @@ class Accelerator(accelerate.Accelerator):
         if self.__sharded is not None:
             self.__sharded.configure(self)
         adopt_timeout(self.init_handler and self.init_handler.timeout)
+        launched.review_broadcast(self.ddp_handler and self.ddp_handler.broadcast_buffers)
         self.__job = launched.hold_job(job, seed)
         if self.__sharded is not None:
             self.__sharded.join(self.__job, self)

@@ -213,6 +213,12 @@ def report_difference(difference: ConfigError) -> None:
     fall_back_or_warn(difference, is_resumed=this_worker.has_earlier_work)
 
 
+def review_broadcast(broadcasts_buffers: bool | None) -> None:
+    """Warn if the script has set DDP's `broadcast_buffers` to False, as the workers have one set of buffers."""
+    if broadcasts_buffers is False and initial_workers() > 1:
+        world.tell("broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0")
+
+
 def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[None]:
     """Return the context in which a data set and a collator see the rank that gets the batch with this number.
 

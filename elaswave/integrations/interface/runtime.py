@@ -303,6 +303,15 @@ class Runtime:
         """Let a rank's replacement get this dict's entries as they were at the end of the failed worker's batches."""
         self._loop.script.hold(name, values)
 
+    def capture_before_loop(self) -> Callable[[], None]:
+        """Let a rank's replacement get what the script changes from here to the call of the returned function.
+
+        This is for a rank's work before the first loop, which a standby does as another rank.
+        """
+        values = loop_for_kept_models(self.job).script.own_values
+        values.begin()
+        return values.renew_baseline
+
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
         """Keep what runs in this context out of the journal, and out of the count of evaluations.

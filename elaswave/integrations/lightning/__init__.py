@@ -44,7 +44,10 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric:Fabric.rank_zero_first",
         "lightning.fabric:Fabric._validate_launched",
     ),
-    reads=("lightning.fabric.strategies:DDPStrategy._timeout", "lightning.pytorch.strategies:DDPStrategy._timeout"),
+    reads=(
+        "lightning.fabric.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
+        "lightning.pytorch.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
+    ),
     reason=(
         "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. An elastic Fabric "
         "needs no `launch`."
@@ -137,6 +140,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
         has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
         if launched.has_launcher() or launched.unedited_script:
             adopt_timeout(getattr(strategy, "_timeout", None))
+            launched.review_broadcast(getattr(strategy, "_ddp_kwargs", {}).get("broadcast_buffers"))
             if asks_for_sharding(strategy):
                 strategy = sharded_strategy(strategy, kind, more.get("precision"))
             strategy = elastic_strategy(strategy) if launched.unedited_script else strategy

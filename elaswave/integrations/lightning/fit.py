@@ -1,11 +1,15 @@
 """Begins, resumes and ends the job's loops for a `fit` of Lightning's Trainer.
 
+The job begins behind the sanity check, where Lightning asks for the training data. It begins before that check if the
+check needs the job: for a sharded model, and on several nodes, where each worker would compute it for all ranks.
+
 `estimated_stepping_batches` in `setup` is answered before a checkpoint is read, by one more call of `train_dataloader`.
 In a run that resumes on another number of workers, it doesn't count the run's own steps, and a warning says so.
 """
 
 import math
 import os
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -29,7 +33,11 @@ from elaswave.integrations.lightning.step_ends import keeping_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
+from elaswave.launch.worker.arrival import has_one_node
+from elaswave.script.kept import is_sharded
 from elaswave.script.legacy import step_size
+from elaswave.script.legacy.corrections import SANITY_KEY
+from elaswave.script.variables.undo import Undo
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy
@@ -37,6 +45,10 @@ if TYPE_CHECKING:
 ASKED_EARLY = (
     "estimated_stepping_batches was {estimated} before the checkpoint was read, but the run keeps the size of its "
     "steps, and has {steps}. If a schedule depends on it, ask in configure_optimizers, or resume with as many workers"
+)
+AHEAD_OF_CHECK = (
+    "this run has asked for its training data before the sanity check, and not after it. If that check changes the "
+    "data, the first epoch lacks the change: set num_sanity_val_steps=0"
 )
 
 
@@ -63,6 +75,7 @@ class Fit:
         self._loader: Any = None  # the `StepLoader` of the job's present loop
         self._hook: Any = None  # the `LoaderHook` of the script's `train_dataloader`
         self._progress: Any = None
+        self._follows_sanity_check = False
 
     @property
     def _trainer(self) -> Any:
@@ -116,7 +129,50 @@ class Fit:
         if (steps := self._trainer.estimated_stepping_batches) != estimated:
             launched.world.tell(ASKED_EARLY.format(estimated=estimated, steps=steps))
 
-    def enter_job(self, rows: DirectRows) -> None:
+    def begin(self, rows: DirectRows) -> None:
+        """Let the fit loop enter the job when it sets up its data, or enter at once if the sanity check needs that."""
+        trainer = self._trainer
+        fit = trainer.fit_loop
+        self._follows_sanity_check = self._can_follow_sanity_check()
+        checks = trainer.enable_validation and trainer.num_sanity_val_steps and not fit.epoch_loop.val_loop.restarting
+        if self._follows_sanity_check:
+            self._before_fit_loop(partial(self._enter_job, rows))
+            if checks and launched.unedited_script:
+                self._strategy.job.keep(trainer.lightning_module)
+                self._before_fit_loop(self._runtime.capture_before_loop())
+            return
+        is_ahead = fit._combined_loader is None
+        self._enter_job(rows)
+        # A new worker would do that check alone, and a resumed run's variables have counted it already.
+        if not self._runtime.has_begun_with_all and (self._strategy.is_sharded or not self._runtime.is_catching_up):
+            self._until_teardown.enter_context(replaced(trainer, num_sanity_val_steps=0))
+        elif is_ahead and checks and self._loader is not None:
+            self._before_fit_loop(partial(self._tell_of_order, Undo({"data": self._loader.loader.dataset}, set())))
+
+    def _can_follow_sanity_check(self) -> bool:
+        """Return whether the job can begin behind the sanity check. A resumed run keeps the order of its journal."""
+        module = self._trainer.lightning_module
+        if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or self._runtime.has_entered:
+            return False
+        saved = self._runtime.marks_of_run(None, [module])
+        return has_one_node() or self._reloads if saved is None else SANITY_KEY in saved
+
+    def _before_fit_loop(self, action: Callable[[], None]) -> None:
+        """Call `action` between the sanity check and the fit loop, ahead of the actions that were given earlier."""
+        fit = self._trainer.fit_loop
+
+        def run(plain_run: Callable[[], None]) -> None:
+            action()
+            plain_run()
+
+        self._until_teardown.enter_context(replaced(fit, run=partial(run, fit.run)))
+
+    def _tell_of_order(self, data_before: Undo) -> None:
+        """Warn if the training data may lack what the sanity check has changed."""
+        if self._trainer.fit_loop._data_source.is_module() or any(data_before.changed_parts()):
+            launched.world.tell(AHEAD_OF_CHECK)
+
+    def _enter_job(self, rows: DirectRows) -> None:
         """Give the job the module, optimizers and Trainer's progress to keep, and wait for the first step.
 
         A new worker then has the state of the others, and continues where they are.
@@ -137,14 +193,14 @@ class Fit:
             if folder := getattr(callback, "dirpath", None):
                 self._runtime.own_folder(folder, getattr(callback, "filename", None) or "")
         job.keep(module)
-        is_sharded = self._runtime.choose_engine(module)
-        if self._reloads and (is_sharded or loader.epoch.is_stream):
+        has_shards = self._runtime.choose_engine(module)
+        if self._reloads and (has_shards or loader.epoch.is_stream):
             reason = "is elastic only for an unsharded model and data with a length"
             remedy = "change one loader's data set instead"
             raise NotElastic(
                 "Trainer(reload_dataloaders_every_n_epochs)", trainer.reload_dataloaders_every_n_epochs, reason, remedy
             )
-        progress = self._progress = Progress(trainer, is_sharded=is_sharded)
+        progress = self._progress = Progress(trainer, is_sharded=has_shards)
         schedulers = [config.scheduler for config in strategy.lr_scheduler_configs]
         scaler = getattr(strategy.precision_plugin, "scaler", None)
         job.keep(*strategy.optimizers, *schedulers, progress, *([scaler] if scaler else []))
@@ -191,8 +247,9 @@ class Fit:
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
         )
         kind = loader.epoch.loop_kind(self._strategy.workers, loads_by_rank=self._strategy.loader_hook is not None)
+        reads_gradients = bool(hooks_of_script(trainer, *BEFORE_UPDATE))
         self._runtime.follow_framework(
-            replace(kind, reads_gradients=bool(hooks_of_script(trainer, *BEFORE_UPDATE))),
+            replace(kind, reads_gradients=reads_gradients, follows_sanity_check=self._follows_sanity_check),
             loader.epoch.corrections(self._strategy.step_size.changes),
             after_handover=partial(self._after_handover, progress),
             held=(self._trainer.lightning_module, *trainer.callbacks),

@@ -42,5 +42,5 @@ def refuse_synchronized_statistics(trainer: Any, module: Any) -> None:
     names = (name for name, layer in module.named_modules() if isinstance(layer, _BatchNorm))
     if trainer._accelerator_connector._layer_sync is not None and (name := next(names, None)) is not None:
         reason = f"would normalize {name} over all ranks"
-        remedy = "leave it out, and its running statistics are means over the step"
+        remedy = "leave it out, and it keeps the running statistics of rank 0"
         raise NotElastic("Trainer(sync_batchnorm)", True, reason, remedy)

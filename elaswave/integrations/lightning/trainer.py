@@ -244,7 +244,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         of_trainer.Strategy.setup(self, trainer)  # DDP's own would broadcast the weights
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
-        """Serve a barrier, and at the one named "run-stage" of `fit`, enter the job together with the others.
+        """Serve a barrier, and at the one named "run-stage" of `fit`, arrange to enter the job.
 
         Lightning calls that barrier when all is restored and the Trainer is about to run. Its named barriers
         around the setup don't wait, as a new worker comes to them alone.
@@ -258,10 +258,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         if name == "run-stage" and self.__is_fitting:
             # Lightning has installed its own handler. With the job's, this worker leaves after the step.
             signal.signal(signal.SIGTERM, self.__sigterm_handler)
-            self.__fit.enter_job(self.__logs.rows)
-            # A new worker would do that check alone, and a resumed run's variables have counted it already.
-            if not self.runtime.has_begun_with_all and (self.is_sharded or not self.runtime.is_catching_up):
-                self.__limits.enter_context(replaced(self.trainer, num_sanity_val_steps=0))
+            self.__fit.begin(self.__logs.rows)
 
     @property
     def __saves_without_barrier(self) -> bool:

@@ -18,6 +18,8 @@ SET_EPOCH_KEY = "set_epoch_from"  # there, too: its first epoch with the framewo
 SHARDS_KEY = "shards_from"  # there, too: its first epoch in which each rank reads its own shards of a stream
 BY_RANK_KEY = "loads_by_rank"  # there, too: see `LoopKind.loads_by_rank`
 BY_SUBSTEP_KEY = "batches_by_substep"  # there, too: see `LoopKind.batches_by_substep`
+SANITY_KEY = "follows_sanity_check"  # there, too: see `LoopKind.follows_sanity_check`
+AVERAGES_KEY = "averages_statistics"  # there, too: see `Cursor.averages_statistics`
 REVISION_KEY = "rules"  # there, too: the revision of the rules by which it was trained
 DATA = 1  # the revision that took the frameworks' rules for epochs and steps
 WORLD = 2  # the one that shows scripts all ranks
@@ -34,7 +36,8 @@ PROCESS_GROUP = 12  # the one in which frameworks run their own collectives, and
 OWN_LOADERS = 13  # the one in which scripts hold the frameworks' loaders, and Accelerate divides each loss
 BATCH_HOOKS = 14  # the one in which Lightning's hooks run for each accumulated batch
 GROUP_CONTRACT = 15  # the one in which survivors wait for a failed rank, and gathered objects are copies
-NEWEST = GROUP_CONTRACT
+FIRST_RANK = 16  # the one in which batch norms keep rank 0's statistics, and Lightning's data follow its sanity check
+NEWEST = FIRST_RANK
 UNKNOWN_SIZE = (
     "the checkpoint is of a release that showed scripts a world size of 1, and its batch size {doubt}. The run goes "
     "on with {size}. If the script divides a batch size by the world size, samples may be repeated or lost: stop, "
@@ -142,7 +145,11 @@ def _changes_of_set_epoch(kind: LoopKind) -> list[str]:
 
 def data_marks(kind: LoopKind) -> dict[str, bool]:
     """Return the checkpoint entries for those rules of data loading that are fixed when a run starts."""
-    kept = {BY_RANK_KEY: kind.loads_by_rank, BY_SUBSTEP_KEY: kind.batches_by_substep}
+    kept = {
+        BY_RANK_KEY: kind.loads_by_rank,
+        BY_SUBSTEP_KEY: kind.batches_by_substep,
+        SANITY_KEY: kind.follows_sanity_check,
+    }
     return {key: True for key, holds in kept.items() if holds}
 
 
@@ -158,6 +165,11 @@ def marks(first_epoch: int, first_set_epoch: int = 0, first_epoch_by_shards: int
 def revision_of(saved: Mapping[str, Any]) -> int:
     """Return the revision of the rules by which a saved state or position was trained."""
     return saved.get(REVISION_KEY, DATA) if KEY in saved else 0
+
+
+def averages_statistics(saved: Mapping[str, Any]) -> bool:
+    """Return whether the run that has saved this averages the statistics of batch norms, also under a framework."""
+    return saved.get(AVERAGES_KEY, revision_of(saved) < FIRST_RANK)
 
 
 def saw_one_process(saved: Mapping[str, Any] | None, workers: int) -> bool:

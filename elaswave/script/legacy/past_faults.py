@@ -11,6 +11,7 @@ from typing import NamedTuple
 from elaswave.script.legacy.corrections import (
     BARRIERS,
     BATCH_HOOKS,
+    FIRST_RANK,
     GROUP_CONTRACT,
     OWN_LOADERS,
     PROCESS_GROUP,
@@ -37,6 +38,8 @@ class Fault(NamedTuple):
 
 
 FAULTS = (
+    Fault("BatchNorm's running statistics, whose rule this run keeps", FIRST_RANK, Trait.FRAMEWORK),
+    Fault("training data that Lightning's sanity check changes", FIRST_RANK, Trait.FRAMEWORK),
     Fault("a rank's metrics, compiled code and random numbers after a failure", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("TRL's distillation with on_substep_end", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("gathered objects, ReduceOp.AVG, and dcp.save of an unsharded model", GROUP_CONTRACT, Trait.FRAMEWORK),

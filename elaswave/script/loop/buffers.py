@@ -3,11 +3,15 @@
 Every batch starts with the buffers of the last step. Then running statistics of batch norms become the mean over the
 step's batches, summed exactly; any other buffer takes its value from the first batch, as DistributedDataParallel takes
 it from rank 0, unless the script has given it a rule. Nothing tells a count from a position in a queue, so none is
-guessed. `F.batch_norm` changes its statistics without raising their `_version`, so values are compared.
+guessed.
+
+Under a framework, batch norms keep the statistics of rank 0 instead, as with DDP; see `StatisticsOfFirstRank`.
+
+`F.batch_norm` changes its statistics without raising their `_version`, so values are compared.
 """
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, NamedTuple
@@ -35,6 +39,16 @@ FIRST = "first"
 MEAN = "mean"
 SUM = "sum"
 RULES = (FIRST, MEAN, SUM)
+FIRST_RANK = "first rank"  # no script gives this rule
+COUNT = "num_batches_tracked"
+RUNNING = ("running_mean", "running_var", COUNT)  # the buffers of torch's norm layers
+
+
+class Turn(NamedTuple):
+    """The place of a batch among those that its rank has in a step."""
+
+    number: int
+    total: int
 
 
 class FirstBatch(NamedTuple):
@@ -89,11 +103,13 @@ class Buffers:
         trained: Sequence[nn.Parameter],
         rules: Mapping[str, str],
         derived: Sequence[nn.Parameter] = (),
+        turn_of: Callable[[int], Turn | None] | None = None,
     ) -> None:
         """Sort the buffers by how a step combines its batches' changes, and record their present values.
 
         `rules` has the script's rules by name pattern. `trained` and `derived` are parameters that an optimizer or the
-        engine changes, and that are therefore not treated like buffers.
+        engine changes, and that are therefore not treated like buffers. With `turn_of`, norm layers follow rank 0: it
+        returns that rank's turn for a batch's number, or None for another rank's batch.
         """
         self._modules = modules
         self._embeddings = RenormalizedEmbeddings(modules)
@@ -103,11 +119,13 @@ class Buffers:
         )
         owners = dict.fromkeys(owner for module in modules for owner in module.modules())
         refs = [(owner, name) for owner in owners for name in owner._buffers]
-        self._rules = {ref: _rule_in_norm(ref) for ref in refs if isinstance(ref[0], _NormBase)}
+        in_norms = [ref for ref in refs if isinstance(ref[0], _NormBase)]
+        self._rules = {ref: _rule_in_norm(ref, follows_first_rank=turn_of is not None) for ref in in_norms}
         self._rules |= rules_by_buffer(modules, rules)
+        kinds = {MEAN: Statistics, SUM: Counts, FIRST_RANK: partial(StatisticsOfFirstRank, turn_of=turn_of)}
         self._statistics = [
             kind(its_refs)
-            for rule, kind in ((MEAN, Statistics), (SUM, Counts))
+            for rule, kind in kinds.items()
             if (its_refs := [ref for ref in refs if self._rules.get(ref) == rule])
         ]
         self._refs = [ref for ref in refs if self._rules.get(ref, FIRST) == FIRST]
@@ -188,7 +206,7 @@ class Buffers:
         `number` is the batch's number in its step; with None, its changes are discarded.
         """
         for statistics in self._statistics:
-            statistics.end_batch(counts=number is not None)
+            statistics.end_batch(number)
         self._embeddings.end_batch(counts=number is not None)
         for index in filter(self._has_changed, range(len(self._refs))):
             owner, name = self._refs[index]
@@ -347,17 +365,17 @@ class Statistics:
 
         return [(self.has_moved, take), (self.total, partial(setattr, self, "total_on_host"))]
 
-    def end_batch(self, *, counts: bool) -> None:
-        """Add the statistics that a batch has left to the total if it `counts`, and restore their start values."""
+    def end_batch(self, number: int | None) -> None:
+        """Add the statistics that a batch has left to the total if it has a `number`, and restore the start values."""
         present = self._flat()
         moved = not torch.equal(present, self.start_values) if present.is_cpu else (present != self.start_values).any()
-        if counts:
-            self.total += _to_fixed_point(self._summand(present))
+        if number is not None:
+            self.total += _to_fixed_point(self._summand(present, number))
             self.has_moved = moved | self.has_moved
         if moved is not False:  # on a device it is a tensor, and reading it would block the host
             self._put_back()
 
-    def _summand(self, present: torch.Tensor) -> torch.Tensor:
+    def _summand(self, present: torch.Tensor, number: int) -> torch.Tensor:
         """Return what a batch adds to the step's total, given the values that it has left in the buffers."""
         return present
 
@@ -396,7 +414,7 @@ class Counts(Statistics):
     def _flat(self) -> torch.Tensor:
         return torch.cat([buffer.detach().reshape(-1).double() for buffer in self._present_tensors()])
 
-    def _summand(self, present: torch.Tensor) -> torch.Tensor:
+    def _summand(self, present: torch.Tensor, number: int) -> torch.Tensor:
         return present - self.start_values
 
     def commit(self, total: torch.Tensor, batches: int) -> None:
@@ -406,9 +424,44 @@ class Counts(Statistics):
         self._put_back()
 
 
-def _rule_in_norm(ref: BufferRef) -> str:
-    """Return the default rule for a norm layer's buffer: the mean for floating-point ones, else the first batch's."""
+class StatisticsOfFirstRank(Counts):
+    """The running statistics of norm layers, as the batches of rank 0 leave them one after the other.
+
+    Any worker may compute such a batch, from the step's start values. Running statistics are linear in those, so a
+    step adds each batch's change, weighted by how much of it the later batches keep. That takes a layer to be called
+    equally often in each batch.
+    """
+
+    def __init__(self, refs: Sequence[BufferRef], turn_of: Any) -> None:
+        super().__init__(refs)
+        self._turn_of = turn_of
+
+    def _summand(self, present: torch.Tensor, number: int) -> torch.Tensor:
+        if (turn := self._turn_of(number)) is None:
+            return torch.zeros_like(present)
+        change = present - self.start_values
+        if turn.total > 1:
+            before = dict(zip(self.refs, self.start_tensors(), strict=True))
+            parts = change.split([start_tensor.numel() for start_tensor in self._tensors])
+            for (norm, name), part in zip(self.refs, parts, strict=True):
+                part *= 1 if name == COUNT else _kept_share(norm, before.get((norm, COUNT), 0), turn)
+        return change
+
+
+def _kept_share(norm: Any, count_before: torch.Tensor | int, turn: Turn) -> torch.Tensor:
+    """Return the share of a batch's change to a norm layer's statistics that is left at the end of the step."""
+    calls = (norm.num_batches_tracked - count_before).clamp(min=1).double()  # an instance norm counts none
+    if norm.momentum is None:  # a cumulative average
+        return (count_before + calls) / (count_before + turn.total * calls)
+    return (1 - norm.momentum) ** (calls * (turn.total - 1 - turn.number))
+
+
+def _rule_in_norm(ref: BufferRef, *, follows_first_rank: bool) -> str:
+    """Return the default rule for a norm layer's buffer. In a script's own loop, floating-point ones get the mean."""
     buffer = _tensor_of(ref)
+    if follows_first_rank:
+        is_tracked = buffer is not None and ref[0]._buffers.get(COUNT) is not None
+        return FIRST_RANK if is_tracked and ref[1] in RUNNING else FIRST
     return MEAN if buffer is not None and buffer.is_floating_point() else FIRST
 
 

@@ -29,7 +29,7 @@ from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
-from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY
+from elaswave.script.legacy.corrections import BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY
 from elaswave.script.legacy.older_runs import check_step_size
 from elaswave.script.loop.state import inherit_script_state
 from elaswave.script.replay.verification import read_reference
@@ -338,7 +338,7 @@ class StateSaver:
     def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
-        marks = start_seed.marks() | {key: True for key in (BY_RANK_KEY, BY_SUBSTEP_KEY) if key in state}
+        marks = start_seed.marks() | {key: True for key in (BY_RANK_KEY, BY_SUBSTEP_KEY, SANITY_KEY) if key in state}
         # `state["seed"]` has the job's seed, and then the script's.
         return replace(manifest, made=self._settings(state["seed"][1]), scalars=marks)
 

@@ -25,7 +25,8 @@ from elaswave.script.data.rank_loaders import RankBatches
 from elaswave.script.data.seeds import generators_of
 from elaswave.script.legacy.corrections import SET_EPOCH_KEY, SHARDS_KEY
 from elaswave.script.loop import checkpoints, state
-from elaswave.script.loop.buffers import Buffers
+from elaswave.script.loop.buffers import Buffers, Turn
+from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.main_tasks import main_tasks
 from elaswave.script.loop.position import Position, position_for_script
 from elaswave.script.loop.saved_scales import take_scales
@@ -93,9 +94,7 @@ class LoopEntry:
         loop.script.begin(None if is_of_ranks else loader)  # a new worker must not get another rank's
         loop.batches = self._open_batches(RankBatches if is_of_ranks else Batches, loader)
         bookmark.attach(loader, partial(position_for_script, loop))
-        kept = loop.kept
-        loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters())
-        loop.comparison.begin_loop(loop.buffers)
+        self.sort_buffers()
         loop.unused_gradients.begin_loop()
         loop.kept.begin_loop()
         loop.ranks.begin_loop(loop.kind.for_loader(loader))
@@ -106,6 +105,21 @@ class LoopEntry:
         loop.epochs = request.epochs_after(loop.member.step, self._first_epoch_size)
         loop.status.cursor = replace(loop.cursor, next_batch=position.get("place") if position else None)
         return position
+
+    def sort_buffers(self) -> None:
+        """Give the loop its `Buffers`. A framework's loop follows rank 0, unless an earlier release has begun it."""
+        loop = self._loop
+        kept = loop.kept
+        averages = loop.kind.driver is Driver.JOB_STEPS or loop.cursor.averages_statistics
+        turn_of = None if averages else self._turn_of_first_rank
+        loop.buffers = Buffers(kept.modules, kept.parameters(), kept.buffer_rules, kept.derived_parameters(), turn_of)
+        loop.comparison.begin_loop(loop.buffers)
+
+    def _turn_of_first_rank(self, number: int) -> Turn | None:
+        """Return the place of a batch among those of rank 0 in its step; None if it is another rank's."""
+        assignment = self._loop.assignment
+        numbers = assignment.all_batches[:: self._loop.kind.data_ranks]
+        return Turn(numbers.index(number), len(numbers)) if number in numbers and not assignment.piece else None
 
     def _open_batches(self, batches_class: type[Batches], loader: Any) -> Batches:
         """Return the batches of a new loop, which follow the data rules of its `LoopKind`."""

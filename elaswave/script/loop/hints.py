@@ -22,6 +22,10 @@ UNEVEN_LANES = (
 )
 EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
 NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
+ONE_OF_ACCUMULATED = (
+    "forward() changes the buffer {} in every batch, but a step keeps only the change by the first of rank 0's "
+    "accumulated batches. If that matters, don't accumulate"
+)
 
 
 class Hints:
@@ -92,17 +96,17 @@ class Hints:
             )
             self.tell("idle", text)
 
-    def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int) -> None:
-        """Warn of buffers that every batch changes, if the script has given no rule for combining the batches."""
+    def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
+        """Warn of buffers that every batch changes, if a step loses some of the changes that one rank would keep."""
         refs = buffers.changing_without_rule
-        if refs and num_batches > 1 and self.is_due("buffers"):
+        if refs and num_batches > ranks and self.notices.is_due("buffers") and self._status.is_main:
             names = [self._kept.name_of_buffer(ref) for ref in refs]
             text = (
                 f"forward() changes the buffers {format_paths(names)} in every batch, and a step keeps only what the "
                 f"first of its {num_batches} batches has left there. Say how to combine the batches: "
                 f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
             )
-            self.tell("buffers", text)
+            self.tell_any_script("buffers", text if self._is_for_script else ONE_OF_ACCUMULATED.format(names[0]))
 
     def tell_of_nonfinite_weights(self, step: int) -> None:
         """Warn if a weight is NaN or infinite after a step whose loss or gradients were not finite.

@@ -36,6 +36,7 @@ class LoopKind:
         as_rank: returns for a batch's number the context in which the batch is loaded.
         loads_by_rank: streams, and the code that makes the loader, see their ranks. A run keeps this from its start.
         batches_by_substep: each substep of a trainer that generates is a batch of its own. A run keeps this, too.
+        follows_sanity_check: Lightning's sanity check has come before the first loop. A run keeps this, too.
         reads_gradients: the framework calls hooks of the script between a step's batches and its update.
     """
 
@@ -49,6 +50,7 @@ class LoopKind:
     as_rank: Callable[[int], AbstractContextManager[Any]] = nullcontext
     loads_by_rank: bool = False
     batches_by_substep: bool = False
+    follows_sanity_check: bool = False
     reads_gradients: bool = False
 
     @property

@@ -370,7 +370,7 @@ class Loop:
         if self.engine.computes_alone:
             hints.tell_of_idle_workers(len(self.workers.ids), self.epochs.batches_per_step)
         hints.tell_of_uneven_lanes(self.batches)
-        hints.tell_of_changing_buffers(self.buffers, len(step.batches))
+        hints.tell_of_changing_buffers(self.buffers, len(step.batches), self.kind.data_ranks)
         if not (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))):
             hints.tell_of_nonfinite_weights(step.number)
         hints.tell_of_coarse_sums(self.gradients.numerics, len(step.batches))

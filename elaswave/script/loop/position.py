@@ -59,6 +59,7 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "stream": loop.batches.stream and loop.batches.stream.bookmarks,
         **corrections.marks(*loop.cursor.first_epochs),
         **corrections.data_marks(loop.kind),
+        corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
         **loop.gradients.marks(),
         **loop.kernels.marks(),
     }

@@ -44,6 +44,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "seed": [loop.cursor.seed, loop.cursor.script_seed],
         **corrections.marks(*loop.cursor.first_epochs),
         **corrections.data_marks(loop.kind),
+        corrections.AVERAGES_KEY: loop.cursor.averages_statistics,
         **loop.gradients.marks(),
         **loop.kernels.marks(),
         "exponents": loop.gradients.exponents,
@@ -84,6 +85,9 @@ def adopt_corrections(loop: "Loop", saved: Mapping[str, Any]) -> None:
         first_set_epoch=corrections.first_corrected_epoch(saved, corrections.SET_EPOCH_KEY),
         first_epoch_by_shards=corrections.first_corrected_epoch(saved, corrections.SHARDS_KEY),
     )
+    if (averages := corrections.averages_statistics(saved)) != loop.cursor.averages_statistics:
+        loop.move_to(loop.member.step, averages_statistics=averages)
+        loop.entry.sort_buffers()
     if loop.workers.is_first and (notice := loop.corrections.notice_for(saved, loop.kind, has_zero=loop.has_zero)):
         worker_log.warning(notice)
     if loop.workers.is_first and (notice := past_faults.notice_for(corrections.revision_of(saved), _traits_of(loop))):

@@ -24,6 +24,7 @@ class Cursor:
     first_corrected_epoch: int = 0  # later in a run that an earlier release has begun; see `corrections`
     first_set_epoch: int = 0  # the same, for the calls of a data set's `set_epoch`
     first_epoch_by_shards: int = 0  # the same, for the division of a stream among the ranks
+    averages_statistics: bool = False  # an earlier release has begun the run; see `buffers`
 
     @property
     def first_epochs(self) -> tuple[int, int, int]:

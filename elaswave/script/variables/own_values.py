@@ -73,6 +73,11 @@ class OwnValues:
         self._watch.kept = self._kept_ids()
         self._make_baseline()
 
+    def renew_baseline(self) -> None:
+        """Keep the changes so far for the next capture, and let the next `begin` take another baseline."""
+        self._scan()
+        self._watch = Watch()
+
     def _make_baseline(self) -> None:
         """Take the first scan of the variables, against which changes are found, unless it has been taken."""
         if not self._watch.has_baseline:

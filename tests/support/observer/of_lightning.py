@@ -1,6 +1,7 @@
 """Lightning's Trainer: two epochs of eight batches, with validations and checkpoints.
 
 The option "hooks" adds the hooks for batches, and makes its calls there. It accumulates only with "accumulates".
+With "reloads", a data module makes the loaders anew for each epoch, and each validation shifts the training data.
 A batch has one sample, as ElasWave deals the shuffled samples of a round to the ranks in another way.
 """
 
@@ -69,9 +70,22 @@ class Module(lightning.LightningModule):
 
     def on_validation_end(self):
         visit("after an evaluation", not self.trainer.sanity_checking)
+        data.shift += 1
 
     def on_train_end(self):
         visit("at the training's end")
+
+
+class DataModule(lightning.LightningDataModule):
+    shift = 0
+
+    def train_dataloader(self):
+        loader = watch.loaders(batch_size=1)[0]
+        loader.dataset.first = self.shift
+        return loader
+
+    def val_dataloader(self):
+        return watch.loaders(batch_size=1)[1]
 
 
 class Callback(lightning.Callback):
@@ -113,12 +127,14 @@ def roots():
 lightning.seed_everything(0)
 left_out = ("configure_sharded_model", "log", "log_dict", "_log_dict_through_fabric", *BATCH_HOOKS)
 module = watched(Module, "module", OF_MODULE, left_out=left_out)()
+data = watched(DataModule, "data", OF_MODULE[0])()
 checkpoint = lightning.pytorch.callbacks.ModelCheckpoint(watch.FOLDER, monitor="val_synced")
 trainer = lightning.Trainer(
     accelerator="cpu",
     devices=SIZE,
     strategy="ddp",
     max_epochs=2,
+    reload_dataloaders_every_n_epochs=int("reloads" in watch.OPTIONS),
     accumulate_grad_batches=1 if HAS_HOOKS and "accumulates" not in watch.OPTIONS else 2,
     gradient_clip_val=0.3,
     log_every_n_steps=2,
@@ -131,7 +147,7 @@ Scene.roots, Scene.model, Scene.progress = roots, lambda: module, lambda: traine
 Scene.is_past_first_epoch = lambda: trainer.global_step >= STEP
 train_loader, eval_loader = watch.loaders(batch_size=1)
 note("before the training")
-trainer.fit(module, train_loader, eval_loader)
+trainer.fit(module, *([data] if "reloads" in watch.OPTIONS else [train_loader, eval_loader]))
 note("after the training")
 visit("after the training")
 Scene.progress = lambda: "after"

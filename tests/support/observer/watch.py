@@ -1,7 +1,10 @@
 """What all observers share: their data, their model, and the notes of hooks with the state that is seen there."""
 
+import copy
 import inspect
 import os
+import pickle
+import re
 import sys
 import warnings
 from collections.abc import Mapping
@@ -17,6 +20,8 @@ from support.replaced import await_members
 
 PART, *OPTIONS = sys.argv[1:]  # "state" or "calls", and for instance "fsdp"
 CALLS_WITH_STATE = (1, 2, 3, 4, 8, 9)  # of each hook: two steps, and the change of epochs. All calls are noted.
+COPIED_AT = re.compile(r"the training|epoch.s end|epoch_end|a batch.s end")  # hooks at which objects are copied
+PARTS_OF_LOADER = ("dataset", "sampler", "batch_sampler", "collate_fn")
 TOKENS = 64
 FIRST_OF_EVALUATION = 48  # the number of its first sample; three ranks train on those below
 FOLDER = os.path.abspath("output")
@@ -81,10 +86,28 @@ def note(hook, values=None, *, batch=None, has_state=True, is_loading=False):
             scene = Scene.roots(), Scene.model(), "the training" in hook or "train_epoch_end" in hook
             state, of_library = reader.read(*scene), library_reader.read(*scene)
             state |= {f"library:{key}": value for key, value in of_library.items() if value != state.get(key, value)}
-            record["state"] = state
+            record["state"] = state | (_copies(Scene.roots()) if COPIED_AT.search(hook) else {})
         recorder.write(**record)
     finally:
         recorder.is_reading = False
+
+
+def _copies(things):
+    """Return whether each of the framework's objects, and each part of its loaders, can be pickled and copied."""
+    for name in [name for name in things if name.endswith("loader")]:
+        things |= {f"{name}.{part}": getattr(things[name], part, None) for part in PARTS_OF_LOADER}
+    ways = pickled, copy.deepcopy
+    return {f"{way.__name__}({name})": _outcome(way, thing) for name, thing in things.items() for way in ways}
+
+
+def pickled(thing):
+    return pickle.loads(pickle.dumps(thing))
+
+
+def _outcome(way, thing):
+    """Where the framework's own object raises, nothing is compared."""
+    made = reader.attempt(way, thing)
+    return made if isinstance(made, str) and made.startswith("<raises") else "works"
 
 
 def samples_in(value, depth=0):
@@ -102,6 +125,7 @@ def watched(base, label, packages, *, left_out=()):
     if PART != "state":
         return base
     kind = type(base.__name__, (base,), {"__module__": base.__module__})
+    setattr(sys.modules[base.__module__], base.__name__, kind)  # where pickle looks for it
     for owner in reversed(base.__mro__):
         for name, function in vars(owner).items() if owner.__module__.startswith(packages) else ():
             is_abstract = getattr(function, "__isabstractmethod__", False) and name not in vars(base)

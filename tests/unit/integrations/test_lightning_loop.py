@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
+from elaswave.script.legacy import corrections
 
 lightning = Lazy("lightning")
 callbacks = Lazy("lightning.pytorch.callbacks")
@@ -71,7 +72,7 @@ def fit(*mixins, data=SAMPLES, resume=None, optimizer=partial(torch.optim.SGD, l
 
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     defaults = {"strategy": elastic_lightning.NAME, "max_epochs": 2, "accumulate_grad_batches": 3}
-    trainer = lightning.Trainer(enable_checkpointing="callbacks" in options, **quiet, **defaults | options)
+    trainer = lightning.Trainer(enable_checkpointing="callbacks" in options, **quiet | defaults | options)
     module = type("Mixed", (*mixins, Module), {})()
     trainer.fit(module, DataLoader(data), DataLoader(SAMPLES[:1]), ckpt_path=resume)
     return module
@@ -103,6 +104,45 @@ def test_the_batch_of_a_missing_rank_is_computed_once_with_the_counters_of_that_
     hooks = "transfer", "batch", "zero_grad"
     assert sorted(calls_of(of_both, *hooks)) == sorted(2 * calls_of(of_rank, *hooks))
     assert calls_of(of_both, "step") == calls_of(of_rank, "step")
+
+
+@pytest.mark.parametrize("momentum", [0.1, None])
+def test_a_batch_norm_has_the_statistics_of_rank_0_unless_its_run_has_averaged_them(momentum, monkeypatch, tmp_path):
+    class WithNorm:
+        def setup(self, stage):
+            self.norm = nn.BatchNorm1d(1, momentum=momentum, affine=False)
+
+        def on_before_backward(self, loss):
+            self.norm(self.norm(SAMPLES * (launched.world.rank + 1) + self.trainer.fit_loop.batch_idx))
+
+    of_rank = fit(WithNorm, strategy="auto", data=SAMPLES[:8]).norm.state_dict()
+    monkeypatch.setenv("ELASWAVE_WORKERS", "2")
+    saving = callbacks.ModelCheckpoint(tmp_path, "{epoch}", save_top_k=-1)
+    torch.testing.assert_close(fit(WithNorm, callbacks=saving).norm.state_dict(), of_rank)
+    older = torch.load(path := tmp_path / "epoch=0.ckpt")
+    position = older["loops"]["fit_loop"]["state_dict"]["combined_loader"][0]["position"]
+    position[corrections.REVISION_KEY] = corrections.GROUP_CONTRACT
+    del position[corrections.AVERAGES_KEY]
+    torch.save(older, path)
+    assert fit(WithNorm, resume=path).norm.num_batches_tracked == 2 * (8 + 3)  # a step then counts one batch
+
+
+@pytest.mark.parametrize("has_one_node", [True, False])
+def test_the_training_data_is_asked_for_after_the_sanity_check_or_that_is_told(has_one_node, monkeypatch, told):
+    class Shortening:
+        def on_validation_end(self):
+            data.rows = 4
+
+    class Data:
+        rows = 16
+        __getitem__ = SAMPLES.__getitem__
+
+        def __len__(self):
+            return self.rows
+
+    monkeypatch.setattr("elaswave.integrations.lightning.fit.has_one_node", lambda: has_one_node)
+    module = fit(Shortening, data=(data := Data()), num_sanity_val_steps=1, max_epochs=1)
+    assert (module.trainer.num_training_batches, len(told)) == ((4, 0) if has_one_node else (16, 1))
 
 
 def test_an_optimizer_that_calls_its_closure_again_gets_the_whole_step_again():

@@ -11,6 +11,7 @@ transformers = Lazy("transformers")
 arguments = Lazy("elaswave.integrations.trainer.arguments")
 
 READ_BY_ADAPTER = (
+    "ddp_broadcast_buffers",
     *("per_device_train_batch_size", "gradient_accumulation_steps", "average_tokens_across_devices"),
     *("seed", "data_seed", "dataloader_drop_last", "ignore_data_skip", "logging_nan_inf_filter", "eval_on_start"),
     *("output_dir", "save_strategy", "save_on_each_node", "save_only_model", "load_best_model_at_end"),
@@ -41,7 +42,7 @@ READ_BY_TRAINER = (
 """transformers' own code applies these, in the same way on any number of processes."""
 
 WITHOUT_EFFECT = (
-    *("ddp_find_unused_parameters", "ddp_bucket_cap_mb", "ddp_broadcast_buffers", "ddp_static_graph", "ddp_backend"),
+    *("ddp_find_unused_parameters", "ddp_bucket_cap_mb", "ddp_static_graph", "ddp_backend"),
     *("local_rank", "dataloader_in_order", "log_on_each_node"),
 )
 """These tune DDP, let batches overtake each other, or repeat the log."""

@@ -8,6 +8,8 @@ from elaswave.script.legacy.past_faults import Trait, notice_for
 
 UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
+    "has BatchNorm": "running statistics",
+    "sanity check": "sanity check",
     "metrics of each rank": "a rank's metrics",
     "compiles code": "compiled code",
     "draws random numbers": "random numbers",
