@@ -124,6 +124,13 @@ class Elastic(_AnyTrainer):
             self.__fsdp = FsdpState(self, self.__sharding, generates=generates)
         self.add_callback(Scales())
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Let a pickle or a copy be a Trainer that isn't training, and has no job."""
+        of_training = "job", "next_step", "computation", "progress", "checkpoints", "data", "hook", "sharded_files"
+        state = dict.fromkeys(of_training) | {"steps": iter(()), "is_training": False, "has_given_job": False}
+        job = {"job": None} if isinstance(vars(self).get("job"), Job) else {}
+        return super().__getstate__() | {f"_Elastic__{name}": value for name, value in state.items()} | job
+
     def create_accelerator_and_postprocess(self) -> None:
         self.__sharding = create_accelerator(self, self.__sharding, super().create_accelerator_and_postprocess)
         Preparation.of(self.accelerator, self.__group_size)

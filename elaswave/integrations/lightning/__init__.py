@@ -28,6 +28,8 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import (
     Fabric,
+    LightningOptimizer,
+    _FabricOptimizer,
     accelerator_connector,
     fabric_connector,
     of_fabric,
@@ -43,6 +45,8 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
         "lightning.fabric:Fabric._validate_launched",
+        "lightning.fabric.wrappers:_FabricOptimizer.step",
+        "lightning.pytorch.core.optimizer:LightningOptimizer.step",
     ),
     reads=(
         "lightning.fabric.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
@@ -50,7 +54,7 @@ LIGHTNING_CONNECTORS = Patch(
     ),
     reason=(
         "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. An elastic Fabric "
-        "needs no `launch`."
+        "needs no `launch`. The wrappers of optimizers are marked, so that torch never calls its step hooks for them."
     ),
     tested="lightning",
     switch=(
@@ -176,6 +180,8 @@ _validate_launched = Fabric._validate_launched
 Fabric._validate_launched = validate_launched  # type: ignore[method-assign]
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
+# Once a wrapper is copied, torch would hook its step, too, and the job would take it for a further optimizer.
+vars(_FabricOptimizer.step)["hooked"] = vars(LightningOptimizer.step)["hooked"] = True
 check_releases(LIGHTNING_INTERNALS, [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)
 _adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _adapt_connector(fabric_connector._Connector, FabricStrategy)

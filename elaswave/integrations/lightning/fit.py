@@ -152,7 +152,7 @@ class Fit:
     def _can_follow_sanity_check(self) -> bool:
         """Return whether the job can begin behind the sanity check. A resumed run keeps the order of its journal."""
         module = self._trainer.lightning_module
-        if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or self._runtime.has_entered:
+        if self._strategy.is_sharded or any(map(is_sharded, module.parameters())) or launched.world.job_in_training:
             return False
         saved = self._runtime.marks_of_run(None, [module])
         return has_one_node() or self._reloads if saved is None else SANITY_KEY in saved

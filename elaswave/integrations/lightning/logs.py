@@ -23,7 +23,7 @@ from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.reductions import reduction_of
 from elaswave.integrations.interface.world import Place
 from elaswave.integrations.lightning.package import CSVLogger, LightningModule, MLFlowLogger, TensorBoardLogger
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.launch.worker import arrival
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.assigned import assigned
@@ -89,7 +89,7 @@ class TrainerLogs:
     def installed(self) -> AbstractContextManager[None]:
         """Take over the Trainer's logging, and return the context in which direct calls of its loggers are kept."""
         trainer = self._strategy.trainer
-        trainer._logger_connector.log_metrics = self._log_metrics
+        trainer._logger_connector.log_metrics = in_place_of(trainer._logger_connector, "log_metrics", self._log_metrics)
         self.rows = self.rows or DirectRows(trainer, self._is_step_unlogged)
         return self.rows.installed()
 

@@ -16,9 +16,11 @@ if TYPE_CHECKING or distribution_of(UNIFIED) == UNIFIED:
     from lightning.fabric.utilities.data import _update_dataloader as _update_fabric_loader
     from lightning.fabric.utilities.exceptions import MisconfigurationException
     from lightning.fabric.utilities.init import _materialize_distributed_module
+    from lightning.fabric.wrappers import _FabricOptimizer
     from lightning.pytorch import LightningModule, Trainer, callbacks
     from lightning.pytorch import strategies as of_trainer
     from lightning.pytorch.callbacks import ProgressBar
+    from lightning.pytorch.core.optimizer import LightningOptimizer
     from lightning.pytorch.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
     from lightning.pytorch.loops.optimization.automatic import Closure, ClosureResult
     from lightning.pytorch.trainer.connectors import accelerator_connector, data_connector
@@ -41,9 +43,11 @@ else:
     from lightning_fabric.utilities.data import _update_dataloader as _update_fabric_loader
     from lightning_fabric.utilities.exceptions import MisconfigurationException
     from lightning_fabric.utilities.init import _materialize_distributed_module
+    from lightning_fabric.wrappers import _FabricOptimizer
     from pytorch_lightning import LightningModule, Trainer, callbacks
     from pytorch_lightning import strategies as of_trainer
     from pytorch_lightning.callbacks import ProgressBar
+    from pytorch_lightning.core.optimizer import LightningOptimizer
     from pytorch_lightning.loggers import CSVLogger, MLFlowLogger, TensorBoardLogger
     from pytorch_lightning.loops.optimization.automatic import Closure, ClosureResult
     from pytorch_lightning.trainer.connectors import accelerator_connector, data_connector
@@ -64,6 +68,7 @@ __all__ = [
     "ClosureResult",
     "Fabric",
     "LightningModule",
+    "LightningOptimizer",
     "MLFlowLogger",
     "MisconfigurationException",
     "ProgressBar",
@@ -72,6 +77,7 @@ __all__ = [
     "Trainer",
     "TrainerFn",
     "TrainerStatus",
+    "_FabricOptimizer",
     "_get_distributed_sampler",
     "_is_dataloader_shuffled",
     "_materialize_distributed_module",

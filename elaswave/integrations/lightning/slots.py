@@ -97,7 +97,7 @@ class Slots:
         loop = self._epoch_loop
         with (
             replaced(loop, advance=partial(self._advance, loop.advance)),
-            replaced(loop.automatic_optimization, _make_closure=self._closure_of_slot),
+            replaced(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot)),
         ):
             yield
 

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
@@ -18,6 +19,13 @@ from elaswave.script.loop.step import Step
 
 if TYPE_CHECKING:
     from elaswave.integrations.lightning.trainer import TrainerStrategy
+
+
+class _EpochIterator(chain):
+    """An iterator whose pickle or copy is empty. Lightning leaves a DataLoader's out of a Trainer's copy, too."""
+
+    def __reduce__(self) -> Any:
+        return iter, ((),)
 
 
 class StepLoader:
@@ -60,6 +68,9 @@ class StepLoader:
         self._first_step = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
+        return _EpochIterator(self._batches_of_epoch())
+
+    def _batches_of_epoch(self) -> Iterator[Any]:
         """Yield the batches of one epoch."""
         if self._first_step is None:
             self._strategy.end_epoch()

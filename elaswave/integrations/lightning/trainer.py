@@ -39,7 +39,7 @@ from elaswave.integrations.lightning.world import (
     run_reduction,
     seed_of_lightning,
 )
-from elaswave.integrations.trainer.attributes import replaced
+from elaswave.integrations.trainer.attributes import in_place_of, replaced
 from elaswave.job import Job
 from elaswave.script.legacy import step_size
 
@@ -101,6 +101,12 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         role.end_main_tasks()
         update_role()
 
+    def __reduce__(self) -> Any:
+        """Let a pickle or a copy be Lightning's own strategy, without the job."""
+        plain = of_trainer.DDPStrategy(parallel_devices=self.parallel_devices)
+        vars(plain).update({name: value for name, value in vars(self).items() if name in vars(plain)})
+        return of_trainer.DDPStrategy, (), plain.__getstate__()
+
     @property
     def trainer(self) -> Any:
         return self.lightning_module.trainer
@@ -140,7 +146,10 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def setup_distributed(self) -> None:
         """Keep Lightning from dividing data by rank, as the job shares out the batches. The process group is there."""
         name_backend(self)
-        self.trainer._data_connector._requires_distributed_sampler = lambda _: False
+        connector = self.trainer._data_connector
+        connector._requires_distributed_sampler = in_place_of(
+            connector, "_requires_distributed_sampler", lambda _: False
+        )
 
     def _setup_model(self, model: Any) -> Any:
         """Return the model without DDP around it."""
@@ -149,13 +158,14 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
     def setup_environment(self) -> None:
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
-        self.trainer._data_connector.prepare_data = self.__prepare_data
+        self.__limits.enter_context(replaced(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
         self.__limits.enter_context(self.__logs.installed())
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
             return
-        self.trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None  # the job agrees on a stop itself
+        epoch_loop = self.trainer.fit_loop.epoch_loop  # the job agrees on a stop itself
+        self.__limits.enter_context(replaced(epoch_loop, _broadcast_sigterm_tensor=partial(lambda: None)))
         refuse_inelastic_options(self.trainer, self.lightning_module)
         self.step_size = step_size.StepSize(self.trainer.accumulate_grad_batches, launched.world)
         self.__owns_job |= self.job is None

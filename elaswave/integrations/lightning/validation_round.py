@@ -197,8 +197,9 @@ class Validation:
         combined.flattened = [loader_of_rank(loader, rank) for loader in combined.flattened]
         for loader in combined.flattened:
             _set_sampler_epoch(loader, self._trainer.fit_loop.epoch_progress.current.processed)
-        skipped = dict.fromkeys(("setup_data", *AROUND_ROUND), _skip)
-        with replaced(loop, _combined_loader=combined, verbose=False, on_iteration_done=self._end_batch, **skipped):
+        skipped = dict.fromkeys(("setup_data", *AROUND_ROUND), partial(_skip))
+        end_batch = partial(self._end_batch)
+        with replaced(loop, _combined_loader=combined, verbose=False, on_iteration_done=end_batch, **skipped):
             yield
 
     def _end_batch(self) -> None:
@@ -224,7 +225,7 @@ class Validation:
                 rows.append([state_copies.copy_state(metrics, torch.clone), step, index])
 
         with ExitStack() as stack:
-            stack.enter_context(replaced(self._trainer._logger_connector, log_metrics=keep))
+            stack.enter_context(replaced(self._trainer._logger_connector, log_metrics=partial(keep)))
             stack.enter_context(replaced(self.module, log=partial(type(self.module).log, self.module)))
             for index, logger in enumerate(loggers):
                 stack.enter_context(replaced(logger, log_metrics=partial(keep_for, index, logger.log_metrics)))

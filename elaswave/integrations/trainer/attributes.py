@@ -30,7 +30,10 @@ def in_place_of(owner: Any, name: str, function: Callable[..., Any]) -> Any:
 
 @contextmanager
 def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
-    """Give an object these attributes in this context, and restore its own afterwards."""
+    """Give an object these attributes in this context, and restore its own afterwards.
+
+    Give a method as a `partial`, so that the object can still be pickled and copied; see `in_place_of`.
+    """
     before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
     for name, value in attributes.items():
         is_method = type(value) is partial and hasattr(type(owner), name)

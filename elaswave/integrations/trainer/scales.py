@@ -34,6 +34,9 @@ class Scales(TrainerCallback, ExportableState):
         self.step_size: list[int] | None = None
         self._job: Job | None = None
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_job": None}
+
     def state(self) -> dict[str, Any]:
         return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
 

@@ -7,6 +7,7 @@ is left as it is if it creates a process group itself, uses none of these classe
 Importing this module must stay cheap, and must not import torch: a script may set variables before it does so.
 """
 
+import copyreg
 import importlib
 import inspect
 import os
@@ -249,7 +250,14 @@ def _replace_classes(name: str) -> None:
             watch_assignments(plain, elastic)
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
-        trainer.Accelerator = _plain_class(trainer.Accelerator)
+        named = trainer.Accelerator  # pickle finds this class under the name of the plain one
+        trainer.Accelerator = _plain_class(named)
+        copyreg.pickle(trainer.Accelerator, lambda accelerator: (_new_plain, (named,), vars(accelerator)))
+
+
+def _new_plain(kind: type) -> Any:
+    """Return an empty instance of the framework's own class, for pickle to fill."""
+    return object.__new__(_plain_class(kind))
 
 
 def _name_of_script() -> str:
