@@ -129,7 +129,8 @@ class Elastic(_AnyTrainer):
         of_training = "job", "next_step", "computation", "progress", "checkpoints", "data", "hook", "sharded_files"
         state = dict.fromkeys(of_training) | {"steps": iter(()), "is_training": False, "has_given_job": False}
         job = {"job": None} if isinstance(vars(self).get("job"), Job) else {}
-        return super().__getstate__() | {f"_Elastic__{name}": value for name, value in state.items()} | job
+        attributes: Any = super().__getstate__()
+        return attributes | {f"_Elastic__{name}": value for name, value in state.items()} | job
 
     def create_accelerator_and_postprocess(self) -> None:
         self.__sharding = create_accelerator(self, self.__sharding, super().create_accelerator_and_postprocess)
