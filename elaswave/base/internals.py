@@ -338,6 +338,7 @@ LIGHTNING_INTERNALS = Patch(
         "lightning.fabric.strategies.model_parallel:ModelParallelStrategy.{_data_parallel_size, _tensor_parallel_size,"
         " _save_distributed_checkpoint, _parallelize_fn}",
         "lightning.fabric.utilities.init:_materialize_distributed_module",
+        "lightning.fabric.wrappers:_FabricOptimizer",
     ),
     rewrites={
         "lightning.pytorch.strategies.ddp:DDPStrategy.setup": ("94e5bd82",),

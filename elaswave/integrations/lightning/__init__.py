@@ -49,7 +49,6 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.pytorch.core.optimizer:LightningOptimizer.step",
     ),
     reads=(
-        "lightning.fabric.wrappers:_FabricOptimizer",
         "lightning.fabric.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
         "lightning.pytorch.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
     ),
