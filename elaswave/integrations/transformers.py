@@ -97,6 +97,7 @@ class Elastic(_AnyTrainer):
         args = TrainingArguments("tmp_trainer") if args is None else args
         check_arguments(args)
         adopt_timeout(args.ddp_timeout_delta)
+        launched.review_broadcast(args.ddp_broadcast_buffers)
         check_assigned_methods()
         drop_repeated_hooks()
         self.__sharding = take_sharding(args)
@@ -122,6 +123,14 @@ class Elastic(_AnyTrainer):
             generates = rollouts.generates(self) or getattr(args, "use_vllm", False)
             self.__fsdp = FsdpState(self, self.__sharding, generates=generates)
         self.add_callback(Scales())
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Let a pickle or a copy be a Trainer that isn't training, and has no job."""
+        of_training = "job", "next_step", "computation", "progress", "checkpoints", "data", "hook", "sharded_files"
+        state = dict.fromkeys(of_training) | {"steps": iter(()), "is_training": False, "has_given_job": False}
+        job = {"job": None} if isinstance(vars(self).get("job"), Job) else {}
+        attributes: Any = super().__getstate__()
+        return attributes | {f"_Elastic__{name}": value for name, value in state.items()} | job
 
     def create_accelerator_and_postprocess(self) -> None:
         self.__sharding = create_accelerator(self, self.__sharding, super().create_accelerator_and_postprocess)

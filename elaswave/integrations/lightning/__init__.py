@@ -28,6 +28,8 @@ from elaswave.integrations.interface.releases import check_releases
 from elaswave.integrations.lightning.fabric import FabricStrategy
 from elaswave.integrations.lightning.package import (
     Fabric,
+    LightningOptimizer,
+    _FabricOptimizer,
     accelerator_connector,
     fabric_connector,
     of_fabric,
@@ -43,11 +45,16 @@ LIGHTNING_CONNECTORS = Patch(
         "lightning.fabric.connector:_Connector.__init__",
         "lightning.fabric:Fabric.rank_zero_first",
         "lightning.fabric:Fabric._validate_launched",
+        "lightning.fabric.wrappers:_FabricOptimizer.step",
+        "lightning.pytorch.core.optimizer:LightningOptimizer.step",
     ),
-    reads=("lightning.fabric.strategies:DDPStrategy._timeout", "lightning.pytorch.strategies:DDPStrategy._timeout"),
+    reads=(
+        "lightning.fabric.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
+        "lightning.pytorch.strategies:DDPStrategy.{_timeout, _ddp_kwargs}",
+    ),
     reason=(
         "Lightning would choose DDP or FSDP, and refuse more devices than one worker sees. An elastic Fabric "
-        "needs no `launch`."
+        "needs no `launch`. The wrappers of optimizers are marked, so that torch never calls its step hooks for them."
     ),
     tested="lightning",
     switch=(
@@ -137,6 +144,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
         has_one_device = strategy == "auto" and num_nodes == 1 and _count_of(devices) == 1 and devices != "auto"
         if launched.has_launcher() or launched.unedited_script:
             adopt_timeout(getattr(strategy, "_timeout", None))
+            launched.review_broadcast(getattr(strategy, "_ddp_kwargs", {}).get("broadcast_buffers"))
             if asks_for_sharding(strategy):
                 strategy = sharded_strategy(strategy, kind, more.get("precision"))
             strategy = elastic_strategy(strategy) if launched.unedited_script else strategy
@@ -172,6 +180,8 @@ _validate_launched = Fabric._validate_launched
 Fabric._validate_launched = validate_launched  # type: ignore[method-assign]
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
+# Once a wrapper is copied, torch would hook its step, too, and the job would take it for a further optimizer.
+vars(_FabricOptimizer.step)["hooked"] = vars(LightningOptimizer.step)["hooked"] = True
 check_releases(LIGHTNING_INTERNALS, [TrainerStrategy, FabricStrategy], own_methods=OWN_METHODS)
 _adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _adapt_connector(fabric_connector._Connector, FabricStrategy)
