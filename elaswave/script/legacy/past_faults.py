@@ -40,6 +40,8 @@ class Fault(NamedTuple):
 FAULTS = (
     Fault("BatchNorm's running statistics, whose rule this run keeps", FIRST_RANK, Trait.FRAMEWORK),
     Fault("training data that Lightning's sanity check changes", FIRST_RANK, Trait.FRAMEWORK),
+    Fault("prepared loaders and a replacement's collectives before the training", FIRST_RANK, Trait.FRAMEWORK),
+    Fault("Lightning's position and a rank's variables in a checkpoint after an error", FIRST_RANK, Trait.FRAMEWORK),
     Fault("a rank's metrics, compiled code and random numbers after a failure", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("TRL's distillation with on_substep_end", GROUP_CONTRACT, Trait.FRAMEWORK),
     Fault("gathered objects, ReduceOp.AVG, and dcp.save of an unsharded model", GROUP_CONTRACT, Trait.FRAMEWORK),

@@ -10,6 +10,8 @@ UPGRADING = Path(__file__).parents[3] / "docs/upgrading.md"
 TOLD_AS_FAULT = {
     "has BatchNorm": "running statistics",
     "sanity check": "sanity check",
+    "prepared with the Trainer's accelerator": "prepared loaders",
+    "checkpoint after an error": "after an error",
     "metrics of each rank": "a rank's metrics",
     "compiles code": "compiled code",
     "draws random numbers": "random numbers",
