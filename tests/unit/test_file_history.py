@@ -154,6 +154,17 @@ def test_a_folder_of_the_setup_appears_at_the_same_line_and_data_stays(look):
     assert in_worker(count, is_new=True, is_main=False) == "1"
 
 
+@pytest.mark.parametrize("lists_it", [False, True])
+def test_an_output_folder_that_the_setup_has_filled_seems_empty_unless_that_lists_it(lists_it):
+    def setup():
+        if not os.path.exists("result"):
+            write("result/log")
+        return os.path.exists("result/log") and lists_it and os.listdir("result")
+
+    in_worker(setup, begin_training, lambda: write("result/last.pt"))
+    assert in_worker(lambda: os.listdir("result"), is_new=True) == str(["log"] * lists_it)
+
+
 def test_a_later_training_finds_the_results_of_earlier_ones_and_not_its_own():
     def read():
         return {path.name: path.read_text() for path in Path().glob("*.pt")}

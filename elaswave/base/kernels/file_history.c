@@ -414,6 +414,14 @@ static bool is_unlisted(const char *full) {
            (!has_any_look(HOLDS_DATA, full) || exists(in_record(mark, num_begun, "new", full)));
 }
 
+/* Scripts refuse an output folder that isn't empty. The first workers have missed this one, and never listed it. */
+static bool seems_empty(const char *folder) {
+    Path mark;
+    struct looks *looks = &first_looks[is_main];
+    return has_look(looks, MISSED, folder, strlen(folder)) && !has_look(looks, LISTED, folder, strlen(folder)) &&
+           is_ahead(folder) && exists(in_record(mark, num_begun, "new", folder));
+}
+
 /* -- recording files --------------------------------------------------------------------------------------------- */
 
 static void note_write(Path full, int flags) {
@@ -615,7 +623,8 @@ static bool was_listed(struct listing *listing, const char *name) {
     Path full, kept;
     int error = errno;
     bool is_known = !is_dots(name) && append_name(strcpy(full, listing->folder), name);
-    enum past past = !is_known ? AS_NOW : is_unlisted(full) ? MISSING : past_of_entry(full, listing->end, kept);
+    bool is_hidden = is_known && (is_unlisted(full) || seems_empty(listing->folder));
+    enum past past = !is_known ? AS_NOW : is_hidden ? MISSING : past_of_entry(full, listing->end, kept);
     bool was_there = past == AS_NOW || (past != MISSING && exists(full)); /* otherwise it follows among the kept */
     errno = error;
     return was_there;

@@ -17,7 +17,8 @@ The setup of a new worker finds:
 - of a folder that the setup has made, such as `out/run-0`, nothing where the first workers have missed it, until it
   makes that folder or writes into it;
 - the real folder, if a setup has opened, listed or looked up a file in it, so that nothing is prepared twice. Listings
-  miss it as above once the training has created something in it.
+  miss it as above once the training has created something in it. It then also seems empty, if the first workers have
+  missed it and never listed it: scripts refuse an output folder that holds files.
 
 A new main worker gets the answers that the main worker got. Any other finds a folder that one of the other workers has
 found. Lookups, such as `exists`, and listings, such as `glob`, count separately.
