@@ -11,8 +11,8 @@ end what the workers have started: they die with the agent, but their own proces
 
 A forked worker sees the same arguments, environment, folder and random numbers as a new process. A worker also gets its
 own interpreter if the script's name doesn't end in `.py`, with torchrun's `--no-python`, or with
-`ELASWAVE_FORK_SERVER=0`. Lightning reads its rank on import, so each worker imports it. Imports that take more than 10
-s are logged.
+`ELASWAVE_FORK_SERVER=0`. Lightning reads its rank on import, so each worker imports it, and the packages that require
+it.
 """
 
 import atexit
@@ -84,7 +84,6 @@ SIGNAL_HANDLERS = {
 _ARG_START = 45  # indices of fields of /proc/self/stat, counted from the state
 _ARG_END = 46
 STARTS_MAX = 3
-SLOW_IMPORTS_S = 10.0
 IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
 STOP_TIMEOUT_S = 5.0
@@ -500,10 +499,6 @@ class ForkServer:
     @property
     def pid(self) -> int:
         return self._process.pid
-
-    def has_slow_imports(self) -> bool:
-        """Return whether the imports still run after `SLOW_IMPORTS_S`; False at once after `wait_for_imports`."""
-        return self._is_first_wait and not is_readable(self._socket.fileno(), SLOW_IMPORTS_S)
 
     def wait_for_imports(self) -> bool:
         """Return whether the server has done its imports and can fork; only the first call waits for that."""

@@ -19,6 +19,8 @@ import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from functools import cache
+from importlib import metadata
 from importlib.machinery import PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
@@ -54,6 +56,9 @@ FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
 RANK_AT_IMPORT = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"})
 """Packages that read their rank when they are imported, so that each worker has to import them itself."""
+_REQUIRES_RANK_AT_IMPORT = re.compile(
+    rf"^Requires-Dist: (?:{'|'.join(RANK_AT_IMPORT).replace('_', '[-_]')})(?![\w.-])(?!.*\bextra\b)", re.MULTILINE
+)
 UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
 _USES_COMPILER = re.compile(
     rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
@@ -224,6 +229,19 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
             yield COMPILER
 
 
+@cache
+def _packages_of_each_worker() -> frozenset[str]:
+    """Return `RANK_AT_IMPORT`, and the installed packages that require one of them.
+
+    A fork server that has imported such a toolkit can't fork, and the workers would have waited for it in vain.
+    """
+    with contextlib.suppress(OSError, ValueError, TypeError):  # a package's records are damaged
+        installed = metadata.distributions()
+        toolkits = (one for one in installed if _REQUIRES_RANK_AT_IMPORT.search(one.read_text("METADATA") or ""))
+        return RANK_AT_IMPORT | {file.parts[0] for toolkit in toolkits for file in toolkit.files or ()}
+    return RANK_AT_IMPORT
+
+
 class _ImportScanner:
     """Finds what a script imports, and which environment variables it sets, without running it.
 
@@ -276,7 +294,7 @@ class _ImportScanner:
         files = [Path(spec.origin)] if spec.origin else folders
         if root == "torch" or not all(is_user_code(str(file)) for file in files):
             self._has_imported_torch |= root == "torch"
-            if not self._has_changed_imports and root not in RANK_AT_IMPORT:
+            if not self._has_changed_imports and root not in _packages_of_each_worker():
                 self.modules.append(name)
             return
         if spec.origin:

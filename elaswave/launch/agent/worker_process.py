@@ -18,7 +18,6 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device import WORKSPACE
 from elaswave.base.gpus import NODE_GPUS, GpuListing
 from elaswave.base.linux import require_memfd
-from elaswave.base.log import agent_log
 from elaswave.base.process_watch import wait_for_end
 from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, write_sandbox
@@ -56,8 +55,6 @@ class Program:
 
     def fork(self, words: Sequence[str], env: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
         """Start `python -u WORDS...` within milliseconds; None if it needs an interpreter of its own."""
-        if self._fork_server is not None and self._fork_server.has_slow_imports():
-            agent_log.info("the job has not begun yet: it still imports torch and the script's packages")
         return None if self._fork_server is None else self._fork_server.fork(words, env, stdout, stderr)
 
     def close(self) -> None:

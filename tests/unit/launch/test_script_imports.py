@@ -1,9 +1,11 @@
 """What is read from scripts before they run."""
 
+import sys
 from pathlib import Path
 
 import pytest
 
+from elaswave.launch.agent import started_script
 from elaswave.launch.agent.started_script import UNKNOWN_VARIABLE, ScriptImports, StartedScript
 
 
@@ -15,6 +17,21 @@ def read(folder: Path, text: str) -> ScriptImports:
 def test_installed_modules_in_order(tmp_path: Path):
     text = "import os, json\nimport torch.nn as nn\nfrom numpy import array, linalg\nimport elaswave\nimport missing\n"
     assert read(tmp_path, text) == ScriptImports(("torch.nn", "numpy.array", "numpy.linalg"), uses_elaswave=True)
+
+
+@pytest.mark.parametrize(
+    ("required", "is_ahead"),
+    [("pytorch-lightning>=2", False), ("lightning-utilities", True), ("lightning; extra == 'all'", True)],
+)
+def test_a_toolkit_of_lightning_is_not_imported_ahead(required, is_ahead, tmp_path: Path, monkeypatch):
+    (records := tmp_path / "site-packages/kit_tools-1.dist-info").mkdir(parents=True)
+    (records / "METADATA").write_text(f"Name: kit-tools\nRequires-Dist: {required}\n")
+    (records / "RECORD").write_text("kit/__init__.py,,\n")
+    (records.parent / "kit").mkdir()
+    (records.parent / "kit/__init__.py").touch()
+    monkeypatch.setattr(sys, "path", [sys.path[0], str(records.parent), *sys.path[1:]])
+    monkeypatch.setattr(started_script, "_packages_of_each_worker", started_script._packages_of_each_worker.__wrapped__)
+    assert read(tmp_path, "import kit").modules == ("kit",) * is_ahead
 
 
 @pytest.mark.parametrize(
