@@ -251,7 +251,7 @@ class Commit(ByWorker):
     last: int | None = None
     """Number of the last step, if it differs from that in `run`."""
     loop: int | None = None
-    """Number of the script's loop, from the second on; `last` is the last step of that loop."""
+    """Number of the script's loop, from the second on, and always with Accelerate and Fabric; `last` ends that loop."""
     loaded: bool = False
     """The script has loaded the state before this step from a checkpoint of its own."""
     lr: float | None = None

@@ -1,12 +1,13 @@
 """A run on a terminal: the progress of `launch` and of workers.
 
-From a script's second loop on, a progress line says `step 37 (loop 3 ends at 45)`, and the time left is that of the
-loop. If the script has loaded a framework's own checkpoint, as with Accelerate's `load_state()`, the lines count the
-steps of this run.
+From a script's second loop on, and in every loop over a loader of Accelerate or Fabric, a progress line says
+`step 37 (loop 3 ends at 45)`, and the time left is that of the loop. If the script has loaded a framework's own
+checkpoint, as with Accelerate's `load_state()`, the lines count the steps of this run.
 """
 
 import shutil
 import sys
+from contextlib import nullcontext
 from typing import Any, TextIO
 
 from rich.console import Console as Terminal
@@ -67,8 +68,10 @@ class PlainProgress:
             is_printed = event.get("kind") in PRINTED_BY_WORKERS or event.get("reason") == UNSAVED
             is_only_writer = event.get("kind") in (Kind.HELD_OUT, Kind.CHECKPOINT)  # only one worker writes these
             if is_news and (is_logging_worker or is_only_writer) and not is_printed:
-                self._write(f"{line}\n")
-        except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
+                tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)  # it clears the script's bars, and redraws them
+                with tqdm.external_write_mode(self._out, nolock=True) if tqdm else nullcontext():
+                    self._write(f"{line}\n")
+        except Exception:  # a closed stream, a malformed event, or a bar that can't be drawn: print nothing more
             self._is_broken = True
 
     def _write(self, text: str) -> None:

@@ -67,12 +67,12 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
 
 def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     """Return the key figures at the top of the live page, such as step, loss, rate and goodput, as far as known."""
-    of_loop = f"loop {run.loop} ends at" if run.loop > 1 else "of"
+    of_loop = f"loop {run.loop} ends at" if run.loop else "of"
     step_remark = f"{of_loop} {run.total_steps:,}" if run.total_steps else ""
     rate, _, unit = run.pace.rate_text().partition(" ")
     tiles = [("Step", f"{run.step:,}", step_remark)]
     if is_ongoing and (left_s := run.left_s) is not None:
-        tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop > 1 else ""))
+        tiles.append(("Time left", time_left(left_s), "in this loop" if run.loop else ""))
     if run.loss is not None:
         tiles.append(("Loss", f"{run.loss:.4f}", ""))
     if rate:

@@ -82,7 +82,7 @@ class RunState:
     """What is known of a run, as of its newest event; inside a worker, from the worker's own events."""
 
     total_steps: int = 0  # of the whole run, 0 when unknown; of a script with several loops, up to this one's end
-    loop: int = 1  # number of the script's loop
+    loop: int = 0  # number of the script's loop; 0 while that may be the whole training
     num_workers: int = 0
     pace: Pace = field(default_factory=Pace)
     started_t: float = 0.0  # time of the first event; 0 before it
@@ -202,7 +202,7 @@ class RunState:
 
     def describe(self, state: RunStatus) -> str:
         """Return the run's status in words with its step, such as `failed after step 7 of 100: ...`."""
-        knows_end = self.total_steps and (self.loop == 1 or state is RunStatus.FINISHED)
+        knows_end = self.total_steps and (not self.loop or state is RunStatus.FINISHED)
         step = f"step {self.step}" + (f" of {self.total_steps}" if knows_end else "")
         after = f"after {step}" if self.step else "before its first step"
         match state:
@@ -238,19 +238,19 @@ class RunState:
     def step_text(self) -> str:
         """Return the newest step with its total as text.
 
-        From a script's second loop on it names that loop's end, as nobody knows of further loops before they begin.
+        In one of several loops it names that loop's end, as nobody knows of further loops before they begin.
         """
         if not self.total_steps:
             return f"step {self.step}"
-        if self.loop == 1:
+        if not self.loop:
             return f"step {self.step}/{self.total_steps}"
         return f"step {self.step} (loop {self.loop} ends at {self.total_steps})"
 
     def time_left_text(self) -> str:
-        """Return the remaining time as text, if known; from a script's second loop on, that of the present loop."""
+        """Return the remaining time as text, if known; in one of several loops, that of the present loop."""
         if (seconds := self.left_s) is None:
             return ""
-        return f"{time_left(seconds)} left" + (" in it" if self.loop > 1 else "")
+        return f"{time_left(seconds)} left" + (" in it" if self.loop else "")
 
     @property
     def left_s(self) -> float | None:
@@ -409,7 +409,7 @@ class RunState:
                 self.losses = _appended(self.losses, (float(step), self.loss))
             if (rate := self.pace.recent_rate) is not None:
                 self.rates = _appended(self.rates, (float(step), rate))
-        is_last = step == self.total_steps and self.loop == 1
+        is_last = step == self.total_steps and not self.loop
         if isinstance(event.get("rank"), int):
             slot = self._rank_state(event["rank"])
             has_joined = slot.is_joining and slot.worker_id == event.get("worker_id")
@@ -491,7 +491,7 @@ class RunState:
             return None
         self._leave_reasons.add(str(event.get("reason", "")))
         self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
-        if self.finished and self.loop > 1 and self._last_line_step < self.step:  # now it is known to be the last
+        if self.finished and self.loop and self._last_line_step < self.step:  # now it is known to be the last
             self._last_line_step = self.step
             return self.summary(), Tone.CALM
         if self.finished:

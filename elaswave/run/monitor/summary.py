@@ -243,7 +243,7 @@ class RunReport:
         run = self.history.run
         if not self.target_steps:
             return "of ?"
-        is_between_loops = run.loop > 1 and self.status is not RunStatus.FINISHED
+        is_between_loops = run.loop and self.status is not RunStatus.FINISHED
         return f"(loop {run.loop} ends at {self.target_steps})" if is_between_loops else f"of {self.target_steps}"
 
     @property

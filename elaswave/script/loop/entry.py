@@ -150,7 +150,7 @@ class LoopEntry:
             start_seed.follow(checkpoints.marks_to_resume(loop))
             start_seed.compare_data(loop.compared_data)
         num_steps = loop.epochs.last_step - loop.epochs.steps_before  # differs if workers have loaded different states
-        loop.reports.update_config(loop.status.index, loop.epochs, num_steps)
+        loop.reports.update_config(loop, num_steps)
         member.prepare_offer()
         loop.fallback.watch()
         main_tasks.follow(loop)
@@ -206,7 +206,7 @@ class LoopEntry:
             per_step = loop.older_batches_per_step or request.batches_per_step
             next_batch = request.batch_after(loop.member.step - loop.cursor.steps_before, per_step, loop.batches.size)
             loop.status.cursor = replace(loop.cursor, next_batch=next_batch)
-        loop.reports.update_config(loop.status.index, loop.epochs)
+        loop.reports.update_config(loop)
 
     def end_replay(self) -> None:
         """End the replay, as this process has the state and is where the others are."""

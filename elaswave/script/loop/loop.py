@@ -265,7 +265,7 @@ class Loop:
         self.status.cursor = replace(self.cursor, next_batch=(epoch, number))
         self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=(epoch, number), epoch_size=size)
         if self.epochs.last_step != last_step_before:
-            self.reports.update_config(self.status.index, self.epochs)
+            self.reports.update_config(self)
         return self.member.step < self.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
@@ -279,7 +279,7 @@ class Loop:
         num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)  # one more, to see if the data ends
         if num_left <= self.epochs.batches_per_step:
             self.epochs = replace(self.epochs, final_step=self.member.step + (num_left > 0))
-            self.reports.update_config(self.status.index, self.epochs)
+            self.reports.update_config(self)
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:

@@ -16,6 +16,7 @@ from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
+    from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
     from elaswave.script.loop.workers import ActiveWorkers
 
@@ -30,7 +31,7 @@ class Reports:
     def __init__(self, member: "Member", workers: "ActiveWorkers") -> None:
         self._member = member
         self._workers = workers
-        self._loop_index = 0
+        self._loop_number = 0  # 0 while the loop may be the whole training
         self.voted_epoch = 0  # the membership epoch of the job's last ballots
         self._batches_per_step = 0  # as the config first had it
         self._first_last_step = -1  # the last step, as first planned; -1 until then
@@ -38,11 +39,12 @@ class Reports:
         self.loaded_step = -1  # of a checkpoint that the script has loaded itself
         self.snapshot_fields: SnapshotFields = {}  # of the next commit
 
-    def update_config(self, loop_index: int, epochs: Epochs, steps: int | None = None) -> None:
+    def update_config(self, loop: "Loop", steps: int | None = None) -> None:
         """Update the config: it has the last step of the present loop, or the given number of steps."""
         member = self._member
-        self._loop_index = loop_index
-        self._epochs = epochs
+        # A loop over a prepared loader is one epoch, and only the script knows how many follow.
+        self._loop_number = loop.status.index + 1 if loop.status.index or loop.script.is_batchwise else 0
+        self._epochs = epochs = loop.epochs
         self._first_last_step = epochs.last_step if self._first_last_step < 0 else self._first_last_step
         self._batches_per_step = self._batches_per_step or epochs.batches_per_step
         last_step = epochs.last_step if steps is None else steps
@@ -125,8 +127,8 @@ class Reports:
         They also have the loop's last step, if that is known and the config says something else.
         """
         epochs = self._epochs
-        is_new = self._loop_index or epochs.ends_with_data or epochs.last_step != self._first_last_step
-        fields: CommitFields = {"loop": self._loop_index + 1} if self._loop_index else {}
+        is_new = self._loop_number or epochs.ends_with_data or epochs.last_step != self._first_last_step
+        fields: CommitFields = {"loop": self._loop_number} if self._loop_number else {}
         if self._member.step == self.loaded_step + 1:
             fields["loaded"] = True
         if is_new and epochs.last_step - epochs.steps_before < ENDLESS:

@@ -246,9 +246,20 @@ def test_a_worker_that_joins_late_knows_the_last_step_and_the_time_of_day():
     assert out.getvalue().splitlines()[-1] == f"[{clock}] step 42/800  1.0 steps/s  13 min left  3 workers"
 
 
-def test_the_end_of_a_later_loop_is_not_shown_as_that_of_the_training():
+def test_progress_begins_a_line_of_its_own_beside_a_bar():
+    out = io.StringIO()
+    sink = PlainProgress(3, out)
+    with pytest.importorskip("tqdm").tqdm(total=3, file=out):
+        for event in ({"t": 9.0, "kind": "recovery", "rank": 0, "lowest_rank": 0}, *commits([1])):
+            sink.emit(event)
+    assert [line[0] for line in out.getvalue().splitlines() if "step 1/3" in line] == ["["]
+
+
+def test_the_end_of_one_of_several_loops_is_not_shown_as_that_of_the_training():
     run = RunState(total_steps=15)
-    run.observe_all([*commits(range(1, 16)), *commits([16, 17], loop=2, last=30)])
+    run.observe_all(commits(range(1, 16), loop=1, last=15))
+    assert run.step_text() == "step 15 (loop 1 ends at 15)"
+    run.observe_all(commits([16, 17], loop=2, last=30))
     assert run.summary() == "step 17 (loop 2 ends at 30)  1.0 steps/s  13 s left in it"
     assert run.describe(RunStatus.STOPPED) == "stopped as asked after step 17"
 
