@@ -11,7 +11,7 @@ import pytest
 from support.generation_servers import COMPLETIONS
 from support.lazy import needs
 from support.torchrun_job import TrainJob
-from support.training import ROOT, MiniJob, Starter, fault
+from support.training import ROOT, MiniJob, Starter, fault, says_little
 from support.trl_runs import WoundedRun
 
 from elaswave.launch.agent.started_script import StartedScript
@@ -81,6 +81,7 @@ def test_a_script_that_loses_a_worker_has_the_bits_of_one_process(name, warm, al
             assert len(job.wait().faults) == faults.count("kill")
     shown = (tmp_path / "run" / "workers.log").read_text()
     assert "Traceback" not in shown, shown
+    assert says_little(expected), expected
     assert ("starts as an elastic job" in shown) is (name in ("transformers", "accelerate"))
     assert bits(shown) == 2 * bits(expected), shown  # the newcomer's, too
     assert metrics(shown) == metrics(expected), shown

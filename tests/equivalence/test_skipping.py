@@ -75,7 +75,7 @@ def test_a_resumed_run_has_the_same_bits_and_replays_only_what_it_must(names, tm
         assert BITS.findall(outcome["trained"]) == outcome["resumed"].splitlines(), (name, outcome)
         assert outcome["trained"].count("must replay all steps") == (CASES[name].replayed == ALL), (name, outcome)
     if "generator" in names:
-        assert "as c changes all the time" in outcomes["generator"]["trained"]
+        assert "as c may change in each" in outcomes["generator"]["trained"]
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 from support.launch_job import ToyJob
+from support.training import says_little
 from support.warm import Process
 
 from elaswave.state.checkpoint.manifests import MANIFEST_FILE
@@ -194,6 +195,7 @@ def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, told, job: T
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert told in job.output(agent)
     assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
+    assert told == AGAIN or says_little(job.output(agent)), job.story()
 
 
 @pytest.mark.slow
@@ -251,6 +253,7 @@ def test_a_script_that_names_elaswave_is_one_job_with_whatever_it_trains(kind, j
     assert job.ended(agent, timeout_s=200) == 0, job.story()
     assert job.output(agent).count("steps: 4") == 2, job.story()
     assert ("starts as an elastic job" in job.output(agent)) is (kind != "a loop of its own")
+    assert says_little(job.output(agent)), job.story()
 
 
 @pytest.mark.slow

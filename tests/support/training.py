@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import tempfile
 import threading
@@ -259,3 +260,9 @@ def run_unedited(
     output = (folder / "run/workers.log").read_text()
     assert "Traceback" not in output, output
     return output, job.statuses.count(-signal.SIGKILL)
+
+
+def says_little(output: str) -> bool:
+    """Whether a healthy job prints at most three short lines beside its progress, with the last of `elaswave run`."""
+    lines = re.findall("elaswave: .*", output)
+    return len(lines) <= 2 and all(len(line) <= 200 for line in lines)

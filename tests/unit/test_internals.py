@@ -106,7 +106,7 @@ NOT_RELIED_ON = {
     "script/variables/structure.py": "_collections _io _libs _global_ _hooks",
     "script/variables/kinds.py": (
         "_cython_ _libs _thread _multiprocessing _distributed _profiler _abc _lru_cache_wrapper _json "
-        "_struct _regex _ArrayFunctionDispatcher"
+        "_struct _regex _ArrayFunctionDispatcher _pydantic_core"
     ),
 }
 SUBCLASSES = ("transformers", "accelerate", "lightning.trainer", "lightning.fabric", "lightning.sharded", "trl.server")

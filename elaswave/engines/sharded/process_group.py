@@ -225,7 +225,10 @@ class JobGroup(ElasticProcessGroup):
         if not self._engine.has_begun and operation != "barrier":
             reason = "communicates before job.steps, where a worker that joins later has no others"
             remedy = "do the same on every worker instead, such as loading the checkpoint"
-            raise NotElastic("torch.distributed", operation, reason, remedy)
+            raise NotElastic("torch.distributed", operation, reason, remedy).or_for_frameworks(
+                f"{operation} comes before the first batch of a prepared loader. If the script trains there, take its "
+                "batches from a loader of setup_dataloaders() or prepare(); otherwise do the same on every worker"
+            )
         if operation != "barrier":
             self._engine.collectives.check_not_ended(f"torch.distributed.{operation}")
         if self._engine.loop.replay.is_on:

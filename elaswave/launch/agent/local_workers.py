@@ -132,7 +132,9 @@ class LocalWorkers:
 
     def _show_wait_notice(self) -> None:
         service = self.ranks.service
-        line = self._wait_notice.next_line(SYSTEM.monotonic(), service.view, service.waits_for)
+        line = self._wait_notice.next_line(
+            SYSTEM.monotonic(), service.view, service.waits_for, needs_other_nodes=service.min_nodes > 1
+        )
         if line and self.rounds.needs_job:
             agent_log.warning("%s", line)
 

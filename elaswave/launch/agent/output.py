@@ -25,7 +25,7 @@ LINE_BYTES_MAX = 4096
 ERROR_KINDS_MAX = (
     50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
 )
-FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
+FORMING_S = 15.0  # after this time, a job of several nodes that has not formed says what it lacks
 PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
 EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
 STOP_TIMEOUT_S = 5.0
@@ -178,16 +178,19 @@ class WaitNotice:
     _reported_size: int | None = None  # workers at the last message about this pause
     _paused_since_s: float | None = None
 
-    def next_line(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
+    def next_line(
+        self, now: float, view: View | None, waits_for: Callable[[], str] = str, *, needs_other_nodes: bool = True
+    ) -> str | None:
         """Return a line for the user if the job has not formed, has paused or has resumed; otherwise None.
 
         A pause is reported once, and again when the number of workers changes. A job that doesn't form is reported each
-        time its wait has doubled; `waits_for` returns what it lacks, or an empty string if that is unknown.
+        time its wait has doubled; `waits_for` returns what it lacks, or an empty string if that is unknown. Without
+        `needs_other_nodes`, it only waits for the script's setup, which is not reported within `wait_s`.
         """
         if view is None:
-            if now - self.started_s < self._next_forming_s:
+            if now - self.started_s < max(self._next_forming_s, 0 if needs_other_nodes else self.wait_s):
                 return None
-            self._next_forming_s *= 2
+            self._next_forming_s = 2 * (now - self.started_s)
             return (
                 f"the job has not begun yet: {waits_for() or 'some nodes or workers are not ready'}. It waits "
                 f"{self.wait_s:g} s for missing ones, and {self.start_timeout_s:g} s for those that download "

@@ -44,8 +44,8 @@ NO_SUCCESSOR = (
     "no successor of the main worker can join, and no other worker has run the script's setup as the main one"
 )
 WITHOUT_SETUP = (
-    "no successor of the main worker can do this, so rank {rank} takes over: it lacks what the script has set up under "
-    "`if is_main` before its first batch"
+    "no successor of the main worker can do this, so rank {rank} takes over: it lacks what the script has set up only "
+    "in the main process before its first batch"
 )
 
 FRAMEWORKS = ("elaswave", "accelerate", "transformers", "trl", "lightning", "pytorch_lightning", "lightning_fabric")

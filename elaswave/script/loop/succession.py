@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 WAITING = (
-    "the others wait for a new main worker to run the script from its first line, as it asks `is_main` before its "
-    "first batch; see docs/replacements.md#the-main-worker"
+    "the others wait for a new main worker to run the script from its first line, as its setup asks which process "
+    "is the main one; see docs/replacements.md#the-main-worker"
 )
 JOIN = Request(journal=None, events=None, state="", point=None)
 MISSED = "has not come to the place of the script at which the others wait for a main worker"

@@ -42,6 +42,7 @@ ALL_CAUSES_MAX = 100
 NEW_CODE = "code that ran for the first time"
 AROUND_NEXT = "the code around next()"
 UNINSPECTED = "variables that can't be inspected"
+NAMES_WIDTH = 58  # characters of the paths in a warning, which then has at most 200
 Positions = Sequence[counters.Position]  # of the iterators of the loops around a call of `next`
 
 
@@ -248,11 +249,12 @@ class Inspector:
             if times >= TELL_AFTER and self.causes[path] >= TELL_SHARE * self._num_inspected_steps and path != NEW_CODE
         ]
         if lasting:
+            names = format_paths(sorted(lasting, key=len)[:CAUSES_MAX])
+            shown = names if len(names) <= NAMES_WIDTH else f"{names[: NAMES_WIDTH - 3]}..."
             self._loop.hints.tell_any_script(
                 "no skips",
-                f"new workers and resumed runs must replay all steps, as {format_paths(lasting[:CAUSES_MAX])} "
-                "changes all the time, and is no plain value. To make them fast, compute it from step.number, or "
-                "use numbers, tensors, lists and dicts: see docs/replacements.md#new-workers",
+                f"new workers and resumed runs must replay all steps, as {shown} may change in each, and can't be "
+                "copied; see docs/replacements.md#the-replay",
             )
 
     # -- one worker, for a checkpoint ----------------------------------------------------------------------------

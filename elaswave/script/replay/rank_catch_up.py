@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.log import worker_log
+from elaswave.base.log import Notices, worker_log
 from elaswave.launch import write_sandbox
 from elaswave.launch.worker import successor
 from elaswave.script.loop.passes import copy_of
@@ -91,6 +91,7 @@ class RankCatchUp:
         self._results = deque[Any]()
         self._norms: list[tuple[str, Any]] = []
         self._operand: Any = None  # of the collective at which this process joins
+        self._notices = Notices()
 
     # -- the side of the first survivor ------------------------------------------------------------------------
 
@@ -198,7 +199,7 @@ class RankCatchUp:
         pairs = self.take_logged()
         texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
         if len(texts) > 1 and loop.member.is_exact:
-            worker_log.warning(OTHER_VALUE.format(rank=loop.ranks.own, call=call))
+            self._notices.tell(call, OTHER_VALUE.format(rank=loop.ranks.own, call=call))
         return pairs
 
     def take_logged(self) -> Any:

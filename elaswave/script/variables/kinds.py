@@ -26,7 +26,7 @@ INERT = (
     *("builtins.staticmethod", "builtins.classmethod", "builtins.wrapper_descriptor", "builtins.getset_descriptor"),
     *("builtins.frame", "weakref.", "re.", "types.", "typing.", "_abc.", "functools._lru_cache_wrapper", "operator."),
     *("decimal.", "zoneinfo.", "datetime.", "_json.", "_struct.", "_regex."),
-    "_cython_",
+    *("_cython_", "pydantic_core._pydantic_core.Schema"),  # its validators and serializers are functions
     *("builtins.PyCapsule", "pybind11_builtins.pybind11_detail_function_record"),  # what a function in C is bound to
     # data, and functions of data
     *("tokenizers.", "sentencepiece.", "pyarrow.", "PIL.", "builtins.ImagingCore", "numpy.dtype", "numpy.ufunc"),

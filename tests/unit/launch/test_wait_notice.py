@@ -15,6 +15,7 @@ def view(workers: int, *, paused: bool, finished: bool = False) -> View:
 def test_a_job_that_does_not_form_says_now_and_then_what_it_waits_for():
     notice = WaitNotice(0.0, 2, 60.0, start_timeout_s=900.0)
     assert notice.next_line(FORMING_S - 1, None) is None
+    assert notice.next_line(59.0, None, needs_other_nodes=False) is None, "a script's setup may well take so long"
     shown = notice.next_line(FORMING_S, None, lambda: "1 of 2 workers are here") or ""
     assert "1 of 2 workers are here. It waits 60 s for missing ones, and 900 s" in shown
     assert notice.next_line(2 * FORMING_S - 1, None) is None
