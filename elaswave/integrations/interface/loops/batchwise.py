@@ -497,7 +497,7 @@ class BatchwiseTraining:
             return
         self._step.log(loss=loss)
         if not self._awaits_backward:
-            reason = "was called again for the same batch"
+            reason = "a batch may have only one"
             remedy = "add the losses and call it once, or see docs/loop.md"
             raise NotElastic(self._backward_name, "called twice", reason, remedy)
         self._checks.check_loop(self._script_loop)
