@@ -135,7 +135,9 @@ class LocalWorkers:
         view = service.view
         if view and view.paused and {rank.process.worker_id for rank in self.ranks.active} - {*view.worker_ids()}:
             return  # this node is starting workers, so the user needn't
-        line = self._wait_notice.next_line(SYSTEM.monotonic(), view, service.waits_for)
+        line = self._wait_notice.next_line(
+            SYSTEM.monotonic(), view, service.waits_for, needs_other_nodes=service.min_nodes > 1
+        )
         if line and self.rounds.needs_job:
             agent_log.warning("%s", line)
 
