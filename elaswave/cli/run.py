@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import redirect_stdout
+from contextlib import closing, redirect_stdout
 from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Any
 
 from elaswave.base import patient_reads
 from elaswave.base.bundled import path_or_bundled
+from elaswave.base.formatting import counted
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, say_finished
 from elaswave.cli.arguments import Parser
@@ -25,7 +26,8 @@ from elaswave.config.schema import Checkpoint, Run
 from elaswave.errors import ConfigError
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
-from elaswave.launch.command import Command, program_words
+from elaswave.launch.agent.started_script import StartedScript
+from elaswave.launch.command import Command, program_words, short_path
 from elaswave.launch.launch_settings import variables_for_workers
 from elaswave.launch.restarts import resumes
 from elaswave.launch.unedited import marks
@@ -97,6 +99,9 @@ def _run_script(parser: Parser, arguments: argparse.Namespace) -> int:
         command=command,
         environment=job_variables(folder, arguments.spares, faults) | settings | variables_for_workers(elasticity),
     )
+    with closing(StartedScript(command)) as script:
+        if script.joins_job:  # the job of an unedited script begins with a line of its own
+            say(f"run folder {short_path(folder)}; starting {counted(workers, 'worker')}")
     if replay is not None:
         return run_on_trace(config, job, folder, replay)[0]
     status = run_to_end(config, job, folder, faults, brief=True, has_steps=lambda: _has_steps(folder))

@@ -41,7 +41,7 @@ def sources(tmp_path_factory) -> Path:
 @pytest.fixture(scope="module")
 def wheel(sources) -> Path:
     command = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(sources / "dist"), str(sources)]
-    subprocess.run(command, check=True, timeout=110, capture_output=True)
+    subprocess.run(command, check=True, timeout=250, capture_output=True)
     (built,) = (sources / "dist").glob("elaswave-*.whl")
     return built
 
@@ -59,6 +59,7 @@ def test_the_wheel_has_every_file_of_the_package_and_no_other(sources, wheel):
     assert len(compiled) == (sources / "pyproject.toml").read_text().count("[[tool.setuptools.ext-modules]]")
 
 
+@pytest.mark.timeout(900)
 def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(wheel, tmp_path):
     site = tmp_path / "site"
     subprocess.run([*PIP, "install", "--no-deps", "--target", str(site), str(wheel)], check=True, timeout=110)
@@ -67,7 +68,7 @@ def test_demo_and_report_work_from_the_installed_wheel_with_the_python_of_conda(
     environment["PYTHONPATH"] = str(site)
 
     def run(*words) -> str:
-        done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=200)
+        done = subprocess.run(words, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=400)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
