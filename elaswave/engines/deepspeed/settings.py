@@ -184,13 +184,12 @@ def solve_elasticity(elastic: Mapping[str, Any]) -> Batch:
 
 def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_max: int) -> tuple[int, ...]:
     """Return the numbers of ranks over which a batch divides evenly into micro-batches of one of these sizes."""
-    rank_counts = set[int]()
-    for size in sizes:
-        if total % size == 0:
-            parts = total // size
-            rank_counts |= {
-                ranks for ranks in range(max(1, ranks_min), min(parts, ranks_max) + 1) if parts % ranks == 0
-            }
+    rank_counts = {
+        ranks
+        for size in sizes
+        for ranks in range(max(1, ranks_min), min(total // size, ranks_max) + 1)
+        if total % (size * ranks) == 0
+    }
     return tuple(sorted(rank_counts))
 
 

@@ -10,6 +10,7 @@ from elaswave.base.tensor_blocks import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
 from elaswave.config import ZeroLayout
 from elaswave.core.collective_backend import gather_json, gather_rows, signed, unsigned
+from elaswave.core.engine import StepResult
 from elaswave.engines.deepspeed.engine import EngineProxy
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
 from elaswave.links.group import Group
@@ -298,13 +299,6 @@ def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
 COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestoredStep:
-    step: int
-    loss: float
-    digest: int
-
-
 class EngineState:
     """The last two versions of this worker's part of the state, copies of others' parts, and state that all share."""
 
@@ -351,10 +345,11 @@ class EngineState:
         kept = self.layouts[0]
         kept.pool.start_state(kept.own_shard.state(step))
 
-    def restore(self, view: View, group: Group, *, has_begun: bool) -> RestoredStep | None:
+    def restore(self, view: View, group: Group, *, has_begun: bool) -> StepResult | None:
         """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
 
-        If another member is lost meanwhile, the kept state is unchanged.
+        The result is that state's step, without its duration. If another member is lost meanwhile, the kept state is
+        unchanged.
         """
         newest = find_newest_state(self.layouts, group, bool(self.layouts) or has_begun)
         if newest is None:
@@ -371,7 +366,13 @@ class EngineState:
         # The old layout stays until the snapshots in the new one are complete.
         self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
         new.pool.start_state(slot)
-        return RestoredStep(step=newest.version, loss=newest.scalars["loss"], digest=new.digests[newest.version])
+        return StepResult(
+            number=newest.version,
+            loss=newest.scalars["loss"],
+            seconds=0.0,
+            is_typical=False,
+            digest=new.digests[newest.version],
+        )
 
     def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
         """Allocate this worker's shard and snapshots for the members of a view; `kinds` is as from `kinds_of`."""

@@ -286,16 +286,9 @@ class Training(Engine):
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
             member.has_committed_step = True
-            if not is_newcomer and restored.step == member.step + 1:  # a failure came just before its commit
-                result = StepResult(
-                    number=restored.step,
-                    loss=restored.loss,
-                    seconds=self._step_age_s(),
-                    is_typical=False,
-                    digest=restored.digest,
-                )
-                record_commit(member, result)
-            member.set_step(restored.step)
+            if not is_newcomer and restored.number == member.step + 1:  # a failure came just before its commit
+                record_commit(member, replace(restored, seconds=self._step_age_s()))
+            member.set_step(restored.number)
             member.loss = restored.loss
         elif (path := checkpoints.find_origin(member, self.engine.real)) is not None:
             member.set_step(checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group))

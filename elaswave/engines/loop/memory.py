@@ -11,6 +11,7 @@ from torch import nn
 
 from elaswave.base import device as devices
 from elaswave.base.formatting import size
+from elaswave.base.grouping import grouped
 from elaswave.config import Numerics
 from elaswave.errors import NotElastic
 from elaswave.script.optimizer_trials import step_apart
@@ -54,12 +55,11 @@ def check_fit(
 def _state_to_come(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> int:
     """Return the bytes of optimizer state that the first step allocates on the device for a parameter group."""
     trained = [parameter for parameter in group["params"] if parameter.requires_grad]
-    fresh = [parameter for parameter in trained if not optimizer.state.get(parameter)]
-    total = 0
-    for dtype in {parameter.dtype for parameter in fresh}:
-        alike = [parameter for parameter in fresh if parameter.dtype is dtype]
-        total += state_width(optimizer, group, dtype, alike[0].device) * sum(parameter.numel() for parameter in alike)
-    return total
+    fresh = grouped((parameter.dtype, parameter) for parameter in trained if not optimizer.state.get(parameter))
+    return sum(
+        state_width(optimizer, group, dtype, alike[0].device) * sum(parameter.numel() for parameter in alike)
+        for dtype, alike in fresh.items()
+    )
 
 
 def state_width(
