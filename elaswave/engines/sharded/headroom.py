@@ -10,7 +10,6 @@ be stopped while it waits.
 
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING
 
 from elaswave.base.device import CPU, memory, peak_memory, usable_memory
 from elaswave.base.formatting import counted
@@ -22,9 +21,6 @@ from elaswave.engines.sharded.parts import EnginePart
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.flat_sums import dtype_of_sums
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 MARGIN = 1.5  # on the growth of the shards, for the optimizer's temporaries, padding and fragmentation
 UNMEASURED_SHARE = 0.02  # of a device's memory, which counts as free until a step has shown its peak
@@ -71,12 +67,10 @@ class Headroom(EnginePart):
         fit: how well the present members' shards fit on the fullest device.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine)
-        self.fit = Fit.STEP
-        self._peak_bytes = 0
-        # of the grids in which this worker has completed a step, the one with the fewest shards
-        self._measured_grid: Grid | None = None
+    fit: Fit = Fit.STEP
+    _peak_bytes = 0
+    # of the grids in which this worker has completed a step, the one with the fewest shards
+    _measured_grid: Grid | None = None
 
     def note_peak(self) -> None:
         """Record the device's peak memory. Scripts reset the device's own statistics when they log them."""

@@ -5,14 +5,10 @@ That place decides when the `recovery` begins, and whether the script can go on 
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from elaswave.engines.sharded.parts import SnapshotPart
 from elaswave.errors import PeerLost
 from elaswave.script.assigned import assigned
-
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
 
 
 class Interruption(SnapshotPart):
@@ -27,13 +23,11 @@ class Interruption(SnapshotPart):
         script_error: the error that has ended the script in a step that a failure had interrupted.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine)
-        self.is_within_batches = False
-        self.is_restored = False
-        self.is_stranded = False
-        self.needs_all_ranks = False
-        self.script_error = ""
+    is_within_batches = False
+    is_restored = False
+    is_stranded = False
+    needs_all_ranks = False
+    script_error = ""
 
     def note_failure(self) -> None:
         """Note that a member has failed while the script computes, so that it can go on with invalid values.

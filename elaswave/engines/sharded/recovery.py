@@ -6,7 +6,7 @@ hosts, and `installing` loads it into the script's objects. If a script can't go
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from elaswave.core.collective_backend import gather_json
 from elaswave.engines.sharded import memory_check
@@ -20,9 +20,6 @@ from elaswave.errors import Unrecoverable
 from elaswave.script.loop.state import adopt_position
 from elaswave.state.numerics.digests import Digests
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 ERROR_MAX = 300  # characters of a script's error in a message
 LEFT_TOO_SOON = "a worker has failed while the script left its loop, before the snapshot of the last step had arrived"
 FAILED_IN_RESUME = "a worker has failed before the state of the checkpoint had a snapshot"
@@ -31,9 +28,7 @@ FAILED_IN_RESUME = "a worker has failed before the state of the checkpoint had a
 class Recovery(SnapshotPart):
     """The decisions of a recovery: which state the workers go back to, and how their scripts go on from it."""
 
-    def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine)
-        self._is_installed = False  # the last resharding has run to its end
+    _is_installed = False  # the last resharding has run to its end
 
     def redistribute_state(self, *, is_new_view: bool) -> None:
         """Reshard the state for the present members, if they may have changed. All that have the state call this.

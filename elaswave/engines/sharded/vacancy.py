@@ -15,7 +15,7 @@ from there.
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from elaswave.base.clock import Deadline
 from elaswave.base.log import worker_log
@@ -28,9 +28,6 @@ from elaswave.engines.sharded.parts import EnginePart
 from elaswave.errors import Fenced, PeerLost
 from elaswave.state.zero.ring import RestorePlan
 
-if TYPE_CHECKING:
-    from elaswave.engines.sharded.engine import ShardedEngine
-
 LEAVES = "this worker's model-parallel group is incomplete; a new worker takes its place"
 
 
@@ -42,11 +39,9 @@ class Vacancy(EnginePart):
         members: ids of the workers that have agreed on that plan.
     """
 
-    def __init__(self, engine: "ShardedEngine") -> None:
-        super().__init__(engine)
-        self.plan: RestorePlan | None = None
-        self.members: tuple[str, ...] = ()
-        self._node_ids = set[str]()  # the job's nodes when all groups were last complete
+    plan: RestorePlan | None = None
+    members: tuple[str, ...] = ()
+    _node_ids = frozenset[str]()  # the job's nodes when all groups were last complete
 
     @property
     def is_open(self) -> bool:
@@ -63,7 +58,7 @@ class Vacancy(EnginePart):
         if self.is_open:
             self._loop.waiting.end()
         self.plan = None
-        self._node_ids = {*self._engine.shards.snapshots.nodes()}
+        self._node_ids = frozenset(self._engine.shards.snapshots.nodes())
 
     def served_parts(self) -> ServedParts | None:
         """Return the checkpoint parts that this worker writes while a model-parallel group is incomplete, else None."""
