@@ -100,12 +100,9 @@ class LocalShards:
         """
         if number not in self._views:
             if self.pieces[number].storage_offset() % self._leaves[number].dtype.itemsize:
-                return self.copy_of(number)
+                return self._typed(number, self.pieces[number].clone())
             self._views[number] = self._typed(number, self.pieces[number])
         return self._views[number]
-
-    def copy_of(self, number: int) -> torch.Tensor:
-        return self._typed(number, self.pieces[number].clone())
 
     def copy_on(self, device: torch.device, number: int) -> torch.Tensor:
         """Return a copy of a tensor's local shard on a device; the flat shard may be a snapshot's pinned memory."""

@@ -19,8 +19,8 @@ from elaswave.engines.sharded.fsdp.units import Unit, block_names, units_of
 from elaswave.engines.sharded.guards import refuse_global_batch
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.engines.sharded.parts import EnginePart
-from elaswave.engines.sharded.served_check import ServedGather
 from elaswave.engines.sharded.sums import Reduce
+from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import ConfigError, NotElastic
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ class ShardedModels(EnginePart):
             accumulate_within_batch(unit)
         if unit.mesh_info.is_spmd_mesh and module in engine.kept.modules:
             module.register_forward_hook(partial(refuse_global_batch, unit.mesh_info.dp_mesh_dims))
-        replace_collectives(unit, ServedGather(engine, module, name), reduce, reduce.alone)
+        replace_collectives(unit, Gather(engine, module, name), reduce, reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
         module.set_reduce_scatter_unused_params(True)  # otherwise the buffer's layout would depend on the batch
 

@@ -7,7 +7,7 @@ their last digits, as they may with `fast` numerics.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -35,14 +35,6 @@ LACKS_FIRST_SHARD = (
 )
 NEEDS_FIRST_SHARDS = "no snapshot or checkpoint has the initial shards of the failed workers"
 LOST_WITH_HOLDERS = "a worker has failed together with all that had snapshots of its shard"
-
-
-class _Fetched(NamedTuple):
-    """A restored state, sharded for the present grid. `digest`: what those of all shards must add up to, if known."""
-
-    draft: ShardVersion
-    own_shard: torch.Tensor
-    digest: int | None
 
 
 def _in_files_of_all(reports: Sequence[dict[str, Any]]) -> list[int]:
@@ -109,8 +101,13 @@ class Restorer(SnapshotPart):
             raise Unrecoverable(f"{why_lost}. {self._member.checkpoints.advice()}")
         return decision
 
-    def _fetch(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> _Fetched:
-        """Fetch the chosen state: its unsharded part, and this worker's shard in the present grid. Collective."""
+    def _fetch(
+        self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]
+    ) -> tuple[ShardVersion, torch.Tensor, int | None]:
+        """Fetch the chosen state for the present grid. Collective.
+
+        Returns a draft of its snapshot, this worker's shard, and the digest that all shards must add up to, if known.
+        """
         group = self._loop.workers.group
         key = decision.version, decision.layout_epoch
         # A row of "has" describes a snapshot that the worker holds, and begins with its step and layout number (cut).
@@ -135,7 +132,7 @@ class Restorer(SnapshotPart):
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         draft = self._shards.draft(unsharded, leaves, frozen, max(0, newest_cut + 1))
         draft = replace(draft, step=decision.version, weights_digest=weights_digest)
-        return _Fetched(draft, self._snapshots.reshard(snapshot, draft, decision, offered), digest)
+        return draft, self._snapshots.reshard(snapshot, draft, decision, offered), digest
 
     def _can_copies_wait(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> bool:
         """Return whether copying the resharded snapshot to other workers can wait until the next commit.

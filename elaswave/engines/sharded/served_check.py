@@ -7,16 +7,13 @@ Anything else that the batch asks of them gets a worthless answer. Its gradients
 writes to shards. So a difference proves nothing here, and only makes all workers compute; see `Rechecks`.
 """
 
-import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
-import torch.distributed as dist
 
 from elaswave.engines.sharded.master_weights import Bucket
 from elaswave.engines.sharded.parts import EnginePart
-from elaswave.engines.sharded.unsharded_tensors import Gather
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.script.assigned import assigned
@@ -120,23 +117,6 @@ class ServedCheck(EnginePart):
             group = self._loop.workers.group
             self._engine.kept.reshard()
             states.broadcast(group, None, group.rank)
-
-
-class ServedGather(Gather):
-    """FSDP2's gather of a module's weights, in which only the checker gets them while it is served."""
-
-    def __init__(self, engine: "ShardedEngine", module: Any, name: str) -> None:
-        super().__init__(engine, name)
-        self._module = weakref.ref(module)  # weak, as the module holds this object
-
-    def __call__(
-        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
-    ) -> None:
-        """Gather the weights on the checking worker alone if such a check is on, and otherwise on all workers."""
-        served_check = self._engine.served_check
-        if not (served_check.is_on and served_check.gather(self._module(), input_tensor, output_tensor)):
-            super().__call__(output_tensor, input_tensor, group, async_op)
-            self._engine.ahead.after_collective()
 
 
 def _gather_to_checker(shards: Group, part: torch.Tensor, whole: torch.Tensor, *, is_checker: bool) -> None:

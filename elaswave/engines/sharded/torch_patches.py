@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
 from types import CellType
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch.distributed.checkpoint import state_dict, state_dict_loader, state_dict_saver
@@ -23,6 +23,9 @@ from elaswave.base.device_copies import copy_to_device
 from elaswave.base.patches import Patch
 from elaswave.engines.sharded.fsdp.dtensors import dtensor_like, local_shard_of, part_of
 from elaswave.links.process_group import ElasticProcessGroup
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.unsharded_tensors import UnshardedTensors
 
 SHARDED_OPERATIONS = Patch(
     name="sharded-operations",
@@ -50,7 +53,6 @@ SHARDED_OPERATIONS = Patch(
 SHARDED_OPERATIONS.check()
 
 aten = torch.ops.aten
-Result = TypeVar("Result")
 
 
 def _inner(decorated: Any) -> CellType:
@@ -178,20 +180,10 @@ def distribute_alone() -> None:
 # -- norms and sums ------------------------------------------------------------------------------------------------
 
 
-class Reductions(Protocol):
-    """Computes numbers from all shards of tensors, with the same bits on any number of workers."""
-
-    def is_sharded(self, tensor: torch.Tensor) -> bool: ...
-
-    def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]: ...
-
-    def sum(self, tensor: torch.Tensor) -> float: ...
-
-
 _torch_total_norm = _inner(clip_grad._get_total_norm).cell_contents
 
 
-def replace_reductions(reductions: Reductions) -> None:
+def replace_reductions(reductions: "UnshardedTensors") -> None:
     """Let `reductions` compute norms, sums and means of sharded tensors: torch's depend on who has which shard."""
     _inner(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
     _handle(aten.linalg_vector_norm.default, partial(_norm, reductions))
@@ -201,7 +193,7 @@ def replace_reductions(reductions: Reductions) -> None:
 
 
 def _total_norm(
-    reductions: Reductions,
+    reductions: "UnshardedTensors",
     tensors: Any,
     norm_type: float = 2.0,
     error_if_nonfinite: bool = False,
@@ -219,7 +211,12 @@ def _total_norm(
 
 
 def _norm(
-    reductions: Reductions, tensor: DTensor, order: float = 2, dim: Any = None, keepdim: bool = False, dtype: Any = None
+    reductions: "UnshardedTensors",
+    tensor: DTensor,
+    order: float = 2,
+    dim: Any = None,
+    keepdim: bool = False,
+    dtype: Any = None,
 ) -> Any:
     """Compute `vector_norm` of a whole sharded tensor; return NotImplemented to leave other cases to torch."""
     if keepdim or (dim and len(dim) < tensor.ndim):
@@ -228,7 +225,7 @@ def _norm(
     return norms if norms is NotImplemented else norms[0]
 
 
-def _norms(reductions: Reductions, tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
+def _norms(reductions: "UnshardedTensors", tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
     """Compute `_foreach_norm` of sharded tensors; return NotImplemented to leave other cases to torch."""
     if order <= 0 or not all(map(reductions.is_sharded, tensors)):
         return NotImplemented
@@ -236,7 +233,7 @@ def _norms(reductions: Reductions, tensors: Sequence[DTensor], order: float = 2,
     return [_replicated(norm, tensor, dtype) for norm, tensor in zip(norms, tensors, strict=True)]
 
 
-def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
+def _sum(reductions: "UnshardedTensors", tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
     """Compute the sum of a sharded tensor, or its mean if it `averages`; NotImplemented leaves others to torch."""
     if not reductions.is_sharded(tensor):
         return NotImplemented
@@ -252,24 +249,13 @@ def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
 # -- unsharded tensors and checkpoints -----------------------------------------------------------------------------
 
 
-class Gathers(Protocol):
-    """Runs work that needs the shards of all workers, perhaps again after a failure."""
-
-    def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result: ...
-
-    def write_checkpoint(self, write: Callable[[], Result]) -> Result | None: ...
-
-    @property
-    def has_others(self) -> bool: ...
-
-
 _full_tensor = DTensor.full_tensor
 _unsharded_state = state_dict._maybe_full_or_cpu_state_dict
 _save = state_dict_saver._save_state_dict
 _load = state_dict_loader._load_state_dict
 
 
-def replace_gathers(gathers: Gathers) -> None:
+def replace_gathers(gathers: "UnshardedTensors") -> None:
     """Let `gathers` run `full_tensor`, an unsharded `get_state_dict`, and the saving of distributed checkpoints.
 
     Before there are others, every worker loads a checkpoint by itself.
