@@ -17,12 +17,12 @@ from elaswave.core.shared_reads import read_once
 from elaswave.engines.sharded.frozen import replace_frozen_marks
 from elaswave.engines.sharded.fsdp.dtensors import leaf_of
 from elaswave.engines.sharded.grid import NOW_DIVIDED, Grid, fit_grid
-from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.resharding import divided_anew, layout, unit_sizes
 from elaswave.engines.sharded.shard_versions import ShardVersion
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.script.loop import checkpoints
+from elaswave.script.loop.state import script_state_of
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
@@ -33,7 +33,7 @@ from elaswave.state.zero.layout import Layout
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
-    from elaswave.core.member import Member
+    from elaswave.engines.sharded.engine import ShardedEngine
 
 KNOWS_COMPACT = "knows_compact"  # a key of the state that older checkpoints lack
 SHARD_READER = "shard_reader"  # in a state that is resumed: returns a flat shard, given the grid and its number
@@ -128,36 +128,14 @@ def _write_parts(parts: Sequence[CheckpointPart], shards: Mapping[int, torch.Ten
 
 
 class ShardSaver(checkpoints.StateSaver):
-    """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume.
-
-    Args:
-        snapshot: returns the state after the last step.
-        stored: returns what a checkpoint holds besides that state.
-        digest: returns the digest of all weights, if known.
-        script_grid: returns the grid that the script has asked for.
-        served: returns what this worker writes while a model-parallel group is incomplete; otherwise None.
-    """
+    """Writes this worker's part of a checkpoint from its snapshot, and reads its shard on a resume."""
 
     in_background = True
 
-    def __init__(
-        self,
-        member: "Member",
-        kept: ShardedKept,
-        snapshot: Callable[[], ShardVersion],
-        stored: Callable[[], Mapping[str, Any]],
-        digest: Callable[[], str],
-        script_grid: Callable[[], Grid],
-        served: Callable[[], ServedParts | None],
-    ) -> None:
-        super().__init__(member, kept, dict)
-        self._sharded_kept = kept
-        self._committed = snapshot
-        self._stored = stored
-        self._digest = digest
-        self._script_grid = script_grid
-        self._served = served
-        self._of_script = member.checkpoints.of_script  # writes the checkpoints that the script's framework asks for
+    def __init__(self, engine: "ShardedEngine") -> None:
+        super().__init__(engine.member, engine.kept, dict)
+        self._engine = engine
+        self._of_script = engine.member.checkpoints.of_script  # writes the checkpoints of the script's framework
 
     @property
     def _group(self) -> Group:
@@ -166,8 +144,8 @@ class ShardSaver(checkpoints.StateSaver):
     @property
     def has_part(self) -> bool:
         """Whether this worker writes a part of the checkpoint: usually, only the first replica's workers do."""
-        served = self._served()
-        return self._sharded_kept.is_first_replica if served is None else bool(served.numbers)
+        served = self._engine.vacancy.served_parts()
+        return self._engine.kept.is_first_replica if served is None else bool(served.numbers)
 
     def start_script_checkpoint(self, step: int, write_part: Callable[[], Outcome], on_complete: OnComplete) -> None:
         """Start to write a checkpoint of the script's framework in the background.
@@ -193,7 +171,7 @@ class ShardSaver(checkpoints.StateSaver):
         writer = CheckpointWriter(self._member.recorder, is_silent=True)
         writer.saved_step = -1  # so that step 0 does not count as saved already
         if self.has_part:
-            writer.write_now(self.step, partial(self._snapshot(self._digest()), path))
+            writer.write_now(self.step, partial(self._snapshot(self._engine.loop.status.weights_digest), path))
         if self._member.has_finished:
             writer.tell_own_problems()
         else:
@@ -216,7 +194,7 @@ class ShardSaver(checkpoints.StateSaver):
 
     @property
     def step(self) -> int:
-        return self._committed().step
+        return self._engine.shards.committed().step
 
     def _read(self, folder: Path, readers: Group | None) -> dict[str, Any]:
         """Read a checkpoint's state, with placeholders ("marks") for its sharded tensors.
@@ -245,8 +223,8 @@ class ShardSaver(checkpoints.StateSaver):
 
         So a run can resume with another expert parallelism. Raises ConfigError if a tensor is divided incompatibly.
         """
-        degrees = self._script_grid().degrees
-        parts = (part for _, unit in self._sharded_kept.units for part in unit.fsdp_params)
+        degrees = self._engine.script_grid.degrees
+        parts = (part for _, unit in self._engine.kept.units for part in unit.fsdp_params)
         parameters = [*{leaf_of(part.sharded_param, degrees) for part in parts}]
         leaves = list[ShardedLeaf]()
         for leaf in stored:
@@ -272,7 +250,7 @@ class ShardSaver(checkpoints.StateSaver):
                 return prefetched.pop((grid, part))
             return read_flat_shard(folder, layout(leaves, grid), part, table, stored_sizes)
 
-        wanted = self._script_grid()
+        wanted = self._engine.script_grid
         if wanted.replicas > 1 and readers.size % wanted.partners == 0:
             grid = fit_grid(wanted, readers.size)
             part = grid.part_of(readers.rank)
@@ -287,16 +265,16 @@ class ShardSaver(checkpoints.StateSaver):
     def _write_state(self, path: Path) -> Outcome:
         if not self.has_part:
             return Outcome(step=self._member.step)
-        return self._snapshot(self._digest())(path)
+        return self._snapshot(self._engine.loop.status.weights_digest)(path)
 
     def _snapshot(self, digest: str) -> Content:
         """Return a function that writes this worker's parts of the committed snapshot to a folder."""
-        snapshot = self._committed()
+        snapshot = self._engine.shards.committed()
         unsharded, leaves = _with_frozen_leaves(snapshot)
-        state = {**unsharded, **self._stored(), KNOWS_COMPACT: True}
+        state = {**unsharded, **script_state_of(self._engine.loop), KNOWS_COMPACT: True}
         manifest = self._manifest(int(digest or "0", 16), state)
         # While a model-parallel group is incomplete, survivors write the failed workers' parts, too.
-        if (served := self._served()) is not None:
+        if (served := self._engine.vacancy.served_parts()) is not None:
             writers = f"{snapshot.writers} {served.epoch}"  # the failed worker may have begun a part of this step
             parts = [checkpoint_part(state, leaves, snapshot.grid, part, writers, manifest) for part in served.numbers]
             return partial(_write_parts, parts, snapshot.shards)

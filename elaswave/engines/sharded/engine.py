@@ -64,7 +64,7 @@ from elaswave.run.run_folder import fix_places
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.kind import Driver
 from elaswave.script.loop.reduction import SideReport
-from elaswave.script.loop.state import adopt_position, script_state_of
+from elaswave.script.loop.state import adopt_position
 from elaswave.script.loop.step import Step
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests
@@ -127,19 +127,11 @@ class ShardedEngine(LoopEngine):
         self.script_tensors = ScriptTensors(self)
         self.kept.unsharded_steps = self.unsharded_steps
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
-        self.gradients = ShardedGradients(self, lambda: self.kept.units)
+        self.gradients = ShardedGradients(self)
         self.rounds = RoundAssignment(loop.workers, loop.ranks)
         loop.gradients = self.gradients
         loop.assignment = self.rounds
-        loop.saver = ShardSaver(
-            member,
-            self.kept,
-            self.shards.committed,
-            lambda: script_state_of(loop),
-            lambda: loop.status.weights_digest,
-            lambda: self.script_grid,
-            self.vacancy.served_parts,
-        )
+        loop.saver = ShardSaver(self)
         self._keep_calls: list[tuple[Any, int | None]] = []  # repeated on another engine if that takes over
         self._first_step = 0  # the first step that this worker computes in the present loop
         self._num_repeats = 0  # how often failures have interrupted the next step
@@ -493,7 +485,7 @@ class ShardedEngine(LoopEngine):
     def after_evaluation(self) -> None:
         self.kept.reshard()
 
-    # -- communication, for the loop and the integrations; see `Collectives` -----------------------------------
+    # -- communication; see `Collectives` ----------------------------------------------------------------------
 
     @property
     def is_live(self) -> bool:
@@ -505,20 +497,8 @@ class ShardedEngine(LoopEngine):
             and not self.member.has_finished
         )
 
-    def communicate(self, work: Callable[[], Result]) -> Result | None:
-        return self.collectives.communicate(work)
-
-    def group_along(self, axes: str) -> Group:
-        return self.collectives.group_along(axes)
-
     def carried_groups(self) -> list[Group]:
         return self.collectives.carried_groups()
-
-    def launch_posted(self) -> None:
-        self.collectives.launch_posted()
-
-    def for_shapes(self, work: Callable[..., Result]) -> Callable[..., Result]:
-        return self.collectives.for_shapes(work)
 
     # -- a worker fails ----------------------------------------------------------------------------------------
 

@@ -1,13 +1,12 @@
 """The gradient sums of a sharded model, and the digests by which its batches are compared."""
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
 
 from torch import nn
 
 from elaswave.base.device_copies import PendingRead
 from elaswave.config import Numerics
-from elaswave.engines.sharded.fsdp.units import Unit
 from elaswave.engines.sharded.sums import MixedSums, ShardedSums, axes_with_direct_sends
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
@@ -30,10 +29,9 @@ INJECTED = (
 class ShardedGradients(Gradients):
     """The gradient sums of a job that has both plain and sharded parameters."""
 
-    def __init__(self, engine: "ShardedEngine", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
+    def __init__(self, engine: "ShardedEngine") -> None:
         super().__init__(engine.kept, engine.member.config.training.numerics)
         self._engine = engine
-        self._units = units
         self._compared = list[Digests]()  # digests of the sums after each of the determinism check's two computations
         self.sharded_sums: ShardedSums | None = None
         self._num_elements = 0  # elements of all trained parameters
@@ -62,14 +60,17 @@ class ShardedGradients(Gradients):
             return False
         grid = engine.grid
         wanted = *grid.inner_axes, *(self._axes_with_direct_sends() if engine.member.is_exact else ())
-        return any(grid.stride(axes)[0] > 1 and group.members == engine.group_along(axes).members for axes in wanted)
+        return any(
+            grid.stride(axes)[0] > 1 and group.members == engine.collectives.group_along(axes).members
+            for axes in wanted
+        )
 
     def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         """Return new gradient sums for the unsharded `parameters`, which come first, and the sharded ones.
 
         `exponents`: those of the parameters' fixed-point scales.
         """
-        parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
+        parts = {id(part.sharded_param): part for _, unit in self._engine.kept.units for part in unit.fsdp_params}
         size = sum(not is_sharded(parameter) for parameter in parameters)
         self.close()
         self._num_elements = sum(parameter.numel() for parameter in parameters)

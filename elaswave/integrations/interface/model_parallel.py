@@ -25,7 +25,7 @@ def meet_in_batch(loop: Loop, size: int) -> bool:
     partners = loop.assignment.partners
     if partners > 1:
         engine: Any = loop.engine
-        engine.launch_posted()
+        engine.collectives.launch_posted()
     return loop.collectives.meet(size // partners)
 
 
@@ -38,7 +38,9 @@ def gather_in_batch(loop: Loop, call: str, value: Any, size: int, combine: Combi
     if partners == 1:
         return loop.collectives.gather(call, value, size, combine)
     engine: Any = loop.engine
-    engine.launch_posted()
-    own = engine.communicate(lambda: states.all_gather(engine.group_along("partners"), value, loop.member.device))
+    engine.collectives.launch_posted()
+    own = engine.collectives.communicate(
+        lambda: states.all_gather(engine.collectives.group_along("partners"), value, loop.member.device)
+    )
     by_group = loop.collectives.gather(call, own or [value] * partners, size // partners)
     return by_group and [part for of_group in by_group for part in of_group]

@@ -490,7 +490,7 @@ class ShardedRuntime(Runtime):
 
     def for_shapes(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a function that gathers, so that it may run before the first step; only its shapes are valid then."""
-        return self._engine.for_shapes(function)
+        return self._engine.collectives.for_shapes(function)
 
     def allow_syncs_within_batch(self, module: Any) -> None:
         """Let `set_requires_gradient_sync` take effect for a module that has several backward passes in a batch.

@@ -27,7 +27,7 @@ def gather_to_main(engine: "ShardedEngine", tensor: DTensor, dtype: torch.dtype)
         if not engine.is_live or shards.device_mesh.size() != len(engine.loop.workers.ids):
             return shards.full_tensor()
         whole = torch.zeros(shards.shape, dtype=dtype) if engine.loop.workers.is_first else None
-        engine.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))
+        engine.collectives.communicate(partial(_send_rows, engine.loop.workers.group, shards, dtype, whole))
         return whole
 
     return engine.unsharded_tensors.gather(attempt) if _has_plain_rows(shards) else shards.full_tensor()

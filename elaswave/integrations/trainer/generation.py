@@ -109,7 +109,7 @@ def _gathered(job: Job, models: Iterable[nn.Module]) -> Iterator[None]:
             _set_whole(model, is_whole=True)
         if models:
             engine: Any = loop_of(job).engine
-            engine.communicate(engine.confirm_results)  # a device has only queued the gathers
+            engine.collectives.communicate(engine.confirm_results)  # a device has only queued the gathers
             if engine.has_lost_member or engine.loop.status.step_is_abandoned:
                 raise StepAbandoned
         yield
