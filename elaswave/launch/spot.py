@@ -7,6 +7,7 @@ import json
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import urlsplit
@@ -30,8 +31,7 @@ def _request(
 
     `wait_s`: the timeout for an answer that may be slow, once the service has accepted the connection.
     """
-    connection = HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)
-    try:
+    with closing(HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)) as connection:
         connection.request(method, path, headers=dict(headers))
         connection.sock.settimeout(wait_s or TIMEOUT_S)
         response = connection.getresponse()
@@ -40,8 +40,6 @@ def _request(
         if response.status != HTTPStatus.OK:
             raise HTTPException(f"{path} answers with status {response.status}")
         return response.read(ANSWER_BYTES_MAX).decode().strip()
-    finally:
-        connection.close()
 
 
 def _has_aws_notice(url: str, _is_first: bool) -> bool:

@@ -86,18 +86,13 @@ def _check(requirement: Requirement) -> str | None:
     parameters = inspect.signature(attribute).parameters if requirement.parameters else {}
     if missing := [name for name in requirement.parameters if name not in parameters]:
         return f"{where} no longer takes {', '.join(missing)}"
-    names = _names_used(attribute) if requirement.source else set()
+    names = _names_used(inspect.unwrap(attribute).__code__) if requirement.source else set()
     if missing := [name for name in requirement.source if name not in names]:
         return f"{where} no longer uses {', '.join(missing)}"
     return None
 
 
-def _names_used(function: Any) -> set[str]:
+def _names_used(code: CodeType) -> set[str]:
     """Return the global names, attributes and locals that occur in a function's code, comprehensions included."""
-    names: set[str] = set()
-    codes = [inspect.unwrap(function).__code__]
-    while codes:
-        code = codes.pop()
-        names.update(code.co_names, code.co_varnames)
-        codes.extend(inner for inner in code.co_consts if isinstance(inner, CodeType))
-    return names
+    inner_codes = (constant for constant in code.co_consts if isinstance(constant, CodeType))
+    return {*code.co_names, *code.co_varnames}.union(*map(_names_used, inner_codes))

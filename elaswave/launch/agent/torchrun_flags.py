@@ -48,6 +48,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from elaswave.base.patches import Patch
+from elaswave.base.user_code import stack_from
 from elaswave.config import Elasticity
 from elaswave.config.loading import load, split_command
 from elaswave.errors import ConfigError
@@ -97,15 +98,13 @@ class TorchrunFlags:
 
 def of_running_torchrun() -> TorchrunFlags:
     """Return the flags of the torchrun whose `run` is on the call stack; the defaults if there is none."""
-    frame = inspect.currentframe()
-    while frame is not None:
+    for frame in stack_from(inspect.currentframe()):
         module = getattr(frame.f_globals.get("__spec__"), "name", "")  # also if it runs as `__main__`
         if (module, frame.f_code.co_name) == (TORCHRUN_MODULE, "run"):
             TORCHRUN_FLAGS.check()
             given = vars(frame.f_locals["args"])
             names = [field.name for field in fields(TorchrunFlags)]
             return TorchrunFlags(**{name: given[name] for name in names if given.get(name) is not None})
-        frame = frame.f_back
     return TorchrunFlags()
 
 

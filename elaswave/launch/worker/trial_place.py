@@ -10,7 +10,7 @@ from itertools import takewhile
 from types import CodeType, FrameType
 
 from elaswave.base.patches import Patch
-from elaswave.base.user_code import is_user_code
+from elaswave.base.user_code import is_user_code, stack_from
 from elaswave.launch.worker.successor import FRAMEWORKS, package_of
 
 TRIAL_PLACE = Patch(
@@ -126,11 +126,10 @@ def _tree_of(file: str) -> ast.Module:
 def _stack() -> list[FrameType]:
     """List the frames from the script's first one inwards. A forked worker has its agent's frames above that."""
     frames = []
-    frame: FrameType | None = sys._getframe(2)  # skips this function and its caller
-    while frame is not None:
+    for frame in stack_from(sys._getframe(2)):  # skips this function and its caller
         frames.append(frame)
-        is_first = frame.f_code.co_name == "<module>" and package_of(frame) == "__main__"
-        frame = None if is_first else frame.f_back
+        if frame.f_code.co_name == "<module>" and package_of(frame) == "__main__":
+            break
     return frames[::-1]
 
 

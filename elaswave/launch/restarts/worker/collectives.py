@@ -9,6 +9,7 @@ import os
 import struct
 import sys
 import threading
+from functools import cache
 from typing import Any
 
 from elaswave.base import linux, processes, stacks
@@ -31,22 +32,20 @@ SILENT_S = 5.0  # without a record for this long, a call holds the interpreter l
 _FILE = "elaswave-collectives"
 _RECORD = struct.Struct("qd")  # the count, and the monotonic time at which it was read
 
-_thread: threading.Thread | None = None
 
-
+@cache
 def watch() -> None:
     """Start the thread that publishes this worker's count of collectives, before it creates a process group.
 
     With a torch that has no such count, nothing is published.
     """
-    global _thread
-    if _thread is not None or COLLECTIVE_COUNT.problem():
+    if COLLECTIVE_COUNT.problem():
         return
     COLLECTIVE_COUNT.check()
     stacks.enable()
     stopping = threading.Event()
     arguments = linux.memfd_create(_FILE), stopping
-    thread = _thread = threading.Thread(target=_publish, args=arguments, name="elaswave-collectives", daemon=True)
+    thread = threading.Thread(target=_publish, args=arguments, name="elaswave-collectives", daemon=True)
     thread.start()
 
     @atexit.register
