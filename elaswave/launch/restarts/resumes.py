@@ -202,14 +202,6 @@ def arguments_for(record: ResumeRecord, text: str) -> list[str]:
     return [word.replace("{step}", str(record.checkpoint_step)) for word in split_arguments(text)]
 
 
-def describe_plan(resume_args: str, *, is_checked: bool) -> str:
-    """Return the text that tells the user at the start what a failure will do."""
-    if resume_args:
-        return f"if one fails, all restart, with {resume_args} once it has saved a checkpoint"
-    unchecked = "" if is_checked else ", which is not checked"
-    return f"if one fails, all restart, and it must load its checkpoint itself{unchecked} (see --resume-args)"
-
-
 def describe_restart(record: ResumeRecord, script: str) -> str:
     """Return the message that tells the user from which step a restarted script goes on, and how many are lost."""
     if record.lost_steps is None:

@@ -56,8 +56,7 @@ class Peers:
         self.node_id = secrets.token_hex(6)
         self.min_nodes = service.min_nodes
         self._announced: Announcement | None = None
-        self._is_member = False
-        self._read_view: View | None = None
+        self._read_view: View | None = None  # the newest one with this node; None while it is no member
         self._nodes: Nodes = {}  # the announcements in `_read_view`, cached
 
     def announce(self, announcement: Announcement) -> None:
@@ -70,15 +69,14 @@ class Peers:
         """Return the announcements of the nodes in the newest view; none while this node is not in that view."""
         view = self._service.view
         if view is not None and view.member(self.node_id) is not None:
-            self._is_member = True
             if view is not self._read_view:
                 self._read_view = view
                 self._nodes = announcements_in(view)
             return self._nodes
-        if self._is_member:  # this node was dropped from the job, and can rejoin only under a new id
+        if self._read_view is not None:  # this node was dropped from the job, and can rejoin only under a new id
             self.node_id = secrets.token_hex(6)
             self._announced = None
-            self._is_member = False
+            self._read_view = None
         return {}
 
     def variables(self, nodes: Nodes, local_rank: int) -> dict[str, str]:

@@ -87,7 +87,6 @@ class RoundRunner:
         self._began_s = SYSTEM.monotonic()
         self._began_wall_s = SYSTEM.wall()
         self._stopped_s = self._began_s
-        self._stop_deadline = Deadline(0.0)  # for processes that have got a signal
         self._savers: dict[Rank, Deadline] = {}  # processes that get their signal when they have saved
         self._freeze_deadline: Deadline | None = None
         self._restart_cause = ""
@@ -371,7 +370,6 @@ class RoundRunner:
         self._snapshots_read = snapshots_read
         self._is_round_running = False
         self._stopped_s = SYSTEM.monotonic()
-        self._stop_deadline = Deadline(STOP_S)
         self._savers = {rank: Deadline(NEXT_FILE_S) for rank in self._living_ranks if self._steps.is_saving(rank)}
         self._signal_processes(signal.SIGTERM)
         self._steps.tell_stop(ScriptEnd.RESTART, failed_t=self._time_of_failure(loss))
@@ -442,7 +440,7 @@ class RoundRunner:
     def _prepare_round(self) -> None:
         """Let the last round's processes end, announce this node as ready, and begin the round when all nodes are."""
         is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
-        if is_stopping and not self._stop_deadline.passed():
+        if is_stopping and SYSTEM.monotonic() - self._stopped_s < STOP_S:
             self._signal_savers()
             self._keep_newest_record(self._peers.nodes())  # now, as a node that is leaving may soon be gone
             return
@@ -495,9 +493,8 @@ class RoundRunner:
         loss = rounds.cause_of(self._round_nodes, nodes)
         if loss is None:
             if self._round_nodes:
-                change = rounds.describe_change(self._round_nodes, nodes)
-                self._restart_cause = change
-                self._restart_message = f"{change}; all processes began again{where}"
+                self._restart_cause = rounds.describe_change(self._round_nodes, nodes)
+                self._restart_message = f"{self._restart_cause}; all processes began again{where}"
             return 0.0
         if loss == self._announcement.loss:
             self._show_traceback(loss)

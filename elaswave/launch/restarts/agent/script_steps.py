@@ -144,8 +144,7 @@ class ScriptSteps:
                 file.clean_up()
             except OSError as error:
                 outcome = f"other hard links of the file may be cut: {error}"
-        message = f"rank {rank.environment['RANK']} ended while it saved {short_path(path)}; {outcome}"
-        self._ranks.warn(message)
+        self._ranks.warn(f"rank {rank.environment['RANK']} ended while it saved {short_path(path)}; {outcome}")
 
     # -- events ------------------------------------------------------------------------------------------------
 

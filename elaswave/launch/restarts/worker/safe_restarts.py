@@ -52,4 +52,8 @@ def _watch(board: Board, rank: int, local_rank: int) -> None:
 
 
 def describe_plan() -> str:
-    return resumes.describe_plan(os.environ.get(RESUME_ARGS, ""), is_checked=is_switched_on(RESUME_CHECK, os.environ))
+    """Return the text that tells the user at the start what a failure will do."""
+    unchecked = "" if is_switched_on(RESUME_CHECK, os.environ) else ", which is not checked"
+    if resume_args := os.environ.get(RESUME_ARGS):
+        return f"if one fails, all restart, with {resume_args} once it has saved a checkpoint"
+    return f"if one fails, all restart, and it must load its checkpoint itself{unchecked} (see --resume-args)"
