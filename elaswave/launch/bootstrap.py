@@ -55,7 +55,7 @@ def start() -> None:
     if os.environ.get(SUPERVISE) == "1" and os.environ.get(SUPERVISED) != "1":
         from elaswave.launch import supervise
 
-        sys.exit(supervise.run([sys.executable, *sys.orig_argv[1:]]))
+        sys.exit(supervise.Supervisor([sys.executable, *sys.orig_argv[1:]]).run())
 
 
 def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> None:

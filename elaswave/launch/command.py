@@ -95,8 +95,7 @@ def elaswave_command(*words: str) -> str:
 
 def short_path(path: Path | str) -> str:
     """Return a path relative to the working directory if it lies below that; other paths and URLs stay as they are."""
-    text = str(path)
-    return text.removeprefix(os.path.join(os.getcwd(), ""))
+    return str(path).removeprefix(os.path.join(os.getcwd(), ""))
 
 
 def tell_user(message: str) -> None:

@@ -27,9 +27,11 @@ _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Supervisor:
-    def __init__(self, command: Sequence[str], max_restarts: int) -> None:
+    """Supervises one command with the restart budget that torchrun gives its workers."""
+
+    def __init__(self, command: Sequence[str]) -> None:
         self._command = list(command)
-        self._max_restarts = max_restarts
+        self._max_restarts = int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))
         self._child: subprocess.Popen[bytes] | None = None
         self._stop_signal: int | None = None
         self._successor_variables: dict[str, str] = {}  # if the next process is to be the main worker
@@ -107,17 +109,12 @@ class Supervisor:
             time.sleep(min(deadline.left_s(), 0.2))
 
 
-def run(command: Sequence[str]) -> int:
-    """Supervise one command with the restart budget that torchrun gives its workers."""
-    return Supervisor(command, int(os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0"))).run()
-
-
 def main() -> int:
     if len(sys.argv) < 2:
         _log("usage: torchrun ... -m elaswave.launch.supervise SCRIPT | -m MODULE  [ARGUMENTS]")
         return 2
     bootstrap.die_with_parent()
-    return run([sys.executable, "-u", *sys.argv[1:]])
+    return Supervisor([sys.executable, "-u", *sys.argv[1:]]).run()
 
 
 def _log(message: str) -> None:

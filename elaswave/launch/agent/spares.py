@@ -136,8 +136,7 @@ class Spares:
         self._view_epoch = -1
 
     def kill_all(self) -> None:
-        while self._spares:
-            spare = self._spares[-1]
+        for spare in self._spares[::-1]:
             spare.process.kill()
             self._remove(spare)
         self._copies.drop_all()

@@ -18,7 +18,7 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any
 
 from elaswave.base import outages
 from elaswave.base.files import write_file
@@ -130,10 +130,5 @@ def _begin_again(seed: int, why: str) -> None:
             log.info(why)
     outages.attempt(lambda: write_file(folder / COMMON_SEED_FILE, str(seed), overwrites=False), None)
     if common_seed() not in (None, _own_seed) and mailbox.post(mailbox.Topic.BEGINS_AGAIN, True):
-        _end_process()
-
-
-def _end_process() -> NoReturn:
-    """Exit at once, without the script's handlers, which might save an untrained model."""
-    write_sandbox.flush_streams()
-    os._exit(EXIT_GOES_BACK)
+        write_sandbox.flush_streams()
+        os._exit(EXIT_GOES_BACK)  # without the script's handlers, which might save an untrained model

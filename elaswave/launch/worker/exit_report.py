@@ -236,11 +236,9 @@ def _write(path: Path, report: ExitReport) -> None:
 def _shares_stderr() -> bool:
     """Return whether the agent prints to the same place as this worker, so that an error need not be shown twice."""
     try:
-        our_stderr = os.fstat(2)
-        agent_stderr = os.stat(f"/proc/{os.getppid()}/fd/2")
+        return os.path.samestat(os.fstat(2), os.stat(f"/proc/{os.getppid()}/fd/2"))
     except OSError:
         return False
-    return os.path.samestat(our_stderr, agent_stderr)
 
 
 def read(worker_mailbox: Mailbox) -> ExitReport | None:

@@ -133,22 +133,15 @@ class GpuClaim:
         if gpu.uuid not in self.seen:
             exit_or_raise(Faulty(f"the driver no longer finds its GPU {gpu.label} ({gpu.uuid})"))
         self.index = self.seen.index(gpu.uuid)
-        _wait_for_exit(self._predecessor_pid)
+        # The driver frees a process's memory when its files close, which may be seconds after its death is known.
+        if self._predecessor_pid:
+            wait_for_end(self._predecessor_pid, Deadline(EXIT_TIMEOUT_S))
 
 
 def gpus_of_ranks(visible: str | None, workers: int) -> str:
     """Return the value of `GPUS_OF_RANKS`, as torchrun deals out the GPUs that its agent sees."""
     labels = map(str, range(workers)) if visible is None else visible.split(",")[:workers]
     return ",".join(label.strip() for label in labels)
-
-
-def _wait_for_exit(pid: int) -> None:
-    """Wait until the process that had the GPU before has exited, for at most `EXIT_TIMEOUT_S`.
-
-    The driver frees a process's memory when its files close, which may be seconds after its death is known.
-    """
-    if pid:
-        wait_for_end(pid, Deadline(EXIT_TIMEOUT_S))
 
 
 gpu_claim = GpuClaim()

@@ -84,14 +84,13 @@ def check(config: Config, *, informs_user: bool) -> None:
     """
     is_unread = isinstance(sys.argv, WatchedArguments) and not sys.argv.were_read
     ignored = [given for given in settings_among(peek_arguments()) if not _has_counted(given, config)]
-    if not is_unread:
-        ignored = [given for given in ignored if given.key.startswith(_SELDOM_OF_SCRIPTS)]
     if ignored and is_unread:
         why = "comes after the name of a script that doesn't read its arguments"
         raise ConfigError(ignored[0].key, ignored[0].value, f"{why}; start it with: {_moved_to_launcher(ignored)}")
-    if ignored and informs_user:
-        why = f"the script has not passed {ignored[0].word} on to elaswave.load_config"
-        log.warning(f"{why}; unless it is its own option, use: {_moved_to_launcher(ignored)}")
+    suspects = [given for given in ignored if given.key.startswith(_SELDOM_OF_SCRIPTS)]
+    if suspects and informs_user:
+        why = f"the script has not passed {suspects[0].word} on to elaswave.load_config"
+        log.warning(f"{why}; unless it is its own option, use: {_moved_to_launcher(suspects)}")
     if not loaded.was_called and (unused := next(_without_effect(config), None)):
         why = "has no effect, as the script decides this; set it there, or let the script read elaswave.load_config()"
         raise ConfigError(unused.key, unused.value, why)
