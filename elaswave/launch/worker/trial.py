@@ -14,7 +14,7 @@ import resource
 import sys
 import weakref
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -24,11 +24,12 @@ from elaswave.base.foreign_code import resolve
 from elaswave.base.heap import live_instances
 from elaswave.base.lightning_names import as_chosen
 from elaswave.base.patches import Patch, in_use
+from elaswave.control.protocol.codec import from_json
 from elaswave.launch import write_sandbox
-from elaswave.launch.worker import trial_files, trial_observers
+from elaswave.launch.worker import trial_observers
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.import_hooks import AfterImport
-from elaswave.launch.worker.trial_course import Course, Kill, TrialPlan
+from elaswave.launch.worker.trial_course import Course, TrialPlan
 
 TRIAL_PROBE = Patch(
     name="trial-probe",
@@ -150,8 +151,7 @@ class Probe:
             seed=self._torch.initial_seed(),
             untested_sources=_untested_sources_in_use() if call.step == 1 else (),
         )
-        with Path(self._plan.folder, f"steps-{os.getpid()}.jsonl").open("a") as file:
-            file.write(json.dumps(asdict(measurement)) + "\n")
+        trial_observers.append_line(self._plan.folder, "steps-*.jsonl", measurement)
 
     def _generators(self) -> int:
         """Return a hash of the states of the global random number generators."""
@@ -192,13 +192,11 @@ def install(words: Sequence[str]) -> None:
         return
     # torchrun's own process only needs the sandbox, which its workers inherit.
     if tuple(words[:2]) == AGENT:
-        trial_files.enter_sandbox()
+        write_sandbox.enter_whole_job()
         return
     TRIAL_PROBE.check()
     write_sandbox.watch_safetensors()
-    fields = json.loads(os.environ[PLAN_VARIABLE])
-    kill = fields.pop("kill")
-    plan = TrialPlan(**fields, kill=Kill(**kill) if kill else None)
+    plan = from_json(TrialPlan, json.loads(os.environ[PLAN_VARIABLE]))
     course = Course(plan)
     trial_observers.install(plan.folder)
 

@@ -3,12 +3,11 @@
 Beyond the updates that are compared, a script must not come to its end, where it may publish its model.
 """
 
-import json
 import os
 import sys
 import threading
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,7 @@ from elaswave.base.topology import is_loopback
 from elaswave.launch.worker import trial_place
 from elaswave.launch.worker.exit_report import this_worker
 from elaswave.launch.worker.trial_files import CheckpointWatch
-from elaswave.launch.worker.trial_observers import read_lines
+from elaswave.launch.worker.trial_observers import append_line, read_lines
 
 TRIAL_GUARD = Patch(
     name="trial-guard",
@@ -192,5 +191,4 @@ class Course:
         os._exit(1)
 
     def _record(self, what: Reached, text: str) -> None:
-        with Path(self._plan.folder, f"milestones-{os.getpid()}.jsonl").open("a") as file:
-            file.write(json.dumps(asdict(Milestone(what=what, step=this_worker.step, text=text))) + "\n")
+        append_line(self._plan.folder, "milestones-*.jsonl", Milestone(what=what, step=this_worker.step, text=text))

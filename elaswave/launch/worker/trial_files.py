@@ -1,26 +1,18 @@
 """The files that a run of `elaswave doctor SCRIPT` has in its sandbox."""
 
-import os
 import re
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from elaswave.base.kernels import library
 from elaswave.launch import write_sandbox
+from elaswave.launch.write_sandbox.folder import files_in
 from elaswave.launch.write_sandbox.process import FOLDER_VARIABLE
 
 TENSORS = re.compile(rb'PK\x03\x04.{26}[^/]*/data\.pkl|.{4}\x00{4}\{"', re.DOTALL)
 """The beginning of a file of `torch.save`, which distributed checkpoints use too, or of safetensors."""
 HEADER_BYTES = 512
-
-
-def enter_sandbox() -> None:
-    """Enter the write sandbox that the environment names, in place of any inherited from the fork server."""
-    compiled = library.load(library.SEAL)
-    assert compiled is not None
-    compiled.elaswave_seal(os.fsencode(os.environ[FOLDER_VARIABLE]))
 
 
 def copy_files(source: Mapping[str, str], target: Mapping[str, str]) -> None:
@@ -49,11 +41,10 @@ class CheckpointWatch:
     def _files(self) -> set[tuple[int, str, int]]:
         """Return the size, path and modification time of each file that the run has written into its sandbox."""
         files = set()
-        for parent, _, names in os.walk(self._folder):
-            for name in names:
-                with suppress(OSError):  # the script has removed it meanwhile
-                    status = os.stat(path := os.path.join(parent, name))
-                    files.add((status.st_size, path, status.st_mtime_ns))
+        for path in files_in(self._folder):
+            with suppress(OSError):  # the script has removed it meanwhile
+                status = path.stat()
+                files.add((status.st_size, str(path), status.st_mtime_ns))
         return files
 
 

@@ -73,6 +73,12 @@ class Observation:
     is_sample: bool = False  # it is of only one of the step's batches
 
 
+def append_line(folder: str, pattern: str, record: Any) -> None:
+    """Append a dataclass as a JSON line to this process's file, which has its pid in place of the pattern's `*`."""
+    with Path(folder, pattern.replace("*", str(os.getpid()))).open("a") as file:
+        file.write(json.dumps(asdict(record)) + "\n")
+
+
 def read_lines(folder: Path, pattern: str) -> list[dict[str, Any]]:
     """Return the parsed JSON lines of the files that match a pattern, without a line that is still being written."""
     lines = [line for path in folder.glob(pattern) for line in path.read_text().splitlines(keepends=True)]
@@ -100,12 +106,16 @@ class Recorder:
             number = float(value)
         except (TypeError, ValueError, RuntimeError):
             return
-        pid = os.getpid()
         observation = Observation(
-            pid=pid, rank=self._rank, time_s=SYSTEM.monotonic(), subject=subject, name=name, value=number, **details
+            pid=os.getpid(),
+            rank=self._rank,
+            time_s=SYSTEM.monotonic(),
+            subject=subject,
+            name=name,
+            value=number,
+            **details,
         )
-        with Path(self._folder, FILES.replace("*", str(pid))).open("a") as file:
-            file.write(json.dumps(asdict(observation)) + "\n")
+        append_line(self._folder, FILES, observation)
 
 
 class TrainerObserver:

@@ -183,7 +183,7 @@ class SandboxFolder:
             return
         with outside_of_sandbox():
             grown.unlink()
-            newest_first = sorted(self._written_in_replay(_files_in(self.path / "stand-ins")), reverse=True)
+            newest_first = sorted(self._written_in_replay(files_in(self.path / "stand-ins")), reverse=True)
             kept_bytes = 0
             for count, (_, size, path) in enumerate(newest_first[1:], 2):  # the newest file always stays
                 kept_bytes += size
@@ -207,7 +207,7 @@ class SandboxFolder:
         """Yield the temporary files that the sandbox's processes have made, also those in their temporary folders."""
         for mark in (self.path / "private").iterdir():  # a symlink for each temporary file or folder
             path = mark.readlink()
-            yield from [path] if path.is_file() else _files_in(path)
+            yield from [path] if path.is_file() else files_in(path)
 
     def temporary_file_of_replay(self) -> Path | None:
         """Return a temporary file that the replay has written and that is still there, or None.
@@ -239,7 +239,7 @@ class SandboxFolder:
         self.release()
 
 
-def _files_in(folder: Path) -> Iterator[Path]:
+def files_in(folder: Path) -> Iterator[Path]:
     return (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
 
 

@@ -148,6 +148,11 @@ def for_whole_job(job_paths: Sequence[str]) -> Iterator[dict[str, str]]:
         folder.remove()
 
 
+def enter_whole_job() -> None:
+    """Enter the trial's write sandbox that the environment names, in place of any inherited from the fork server."""
+    _compiled().elaswave_seal(os.fsencode(os.environ[FOLDER_VARIABLE]))
+
+
 def has_temporary_files() -> bool:
     """Return whether this process has made temporary files in the write sandbox.
 
