@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -277,13 +277,13 @@ class CheckpointWriter:
         tell_user(f"error: {message}")
 
 
+@dataclass
 class _Job:
     """A thread for one save at a time. `save` stays set until its outcome is taken."""
 
-    def __init__(self) -> None:
-        self.save: Save | None = None
-        self._thread: threading.Thread | None = None
-        self._outcome: Outcome | None = None
+    save: Save | None = None
+    _thread: threading.Thread | None = None
+    _outcome: Outcome | None = None
 
     def start(self, save: Save, work: Callable[[], Outcome]) -> None:
         def run() -> None:

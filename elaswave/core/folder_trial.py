@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.base.clock import Deadline
+from elaswave.base.grouping import grouped
 from elaswave.base.log import worker_log
 from elaswave.core.collective_backend import gather_json
 from elaswave.errors import ConfigError
@@ -76,8 +77,7 @@ def judge(findings: Sequence[Finding]) -> Iterator[Verdict]:
 
     A verdict's last field says whether the job is refused, or only warned.
     """
-    for folder in dict.fromkeys(finding.folder for finding in findings):
-        of_folder = [finding for finding in findings if finding.folder == folder]
+    for folder, of_folder in grouped((finding.folder, finding) for finding in findings).items():
         setting = of_folder[0].setting
         needing = [finding for finding in of_folder if finding.is_needed]
         if unable := next((finding for finding in (*needing, *of_folder) if finding.abilities.problem), None):

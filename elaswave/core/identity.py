@@ -35,6 +35,7 @@ import torch
 from torch.optim import Optimizer
 
 from elaswave.base.device import choose
+from elaswave.base.grouping import grouped
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.config.given import is_setting
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
@@ -86,13 +87,11 @@ def argument_identity(words: Sequence[str]) -> dict[str, str]:
 
     Arguments that may differ between workers, secrets and settings of the config are left out.
     """
-    texts: dict[str, str] = {}
-    for name, value in _names_and_values(words):
-        compared = _normalized(name) not in PLACE_ARGUMENTS and not is_secret(name)
-        if compared and not is_setting(name.lstrip("-")):
-            key = f"argument {name}"
-            texts[key] = f"{texts[key]} {_comparable_value(value)}" if key in texts else _comparable_value(value)
-    return texts
+    return {
+        f"argument {name}": " ".join(map(_comparable_value, values))
+        for name, values in grouped(_names_and_values(words)).items()
+        if not (_normalized(name) in PLACE_ARGUMENTS or is_secret(name) or is_setting(name.lstrip("-")))
+    }
 
 
 def _names_and_values(words: Iterable[str]) -> Iterator[tuple[str, str]]:

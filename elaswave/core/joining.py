@@ -110,13 +110,13 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     if this_worker.is_unedited:
         exemptions.install()
     if (membership := end_interim()) is None:  # the script's first training; later ones keep its connections
-        connections = connect(config)
-        if config.elasticity.recheck and isinstance(connections[0], NodeClient) and not this_worker.lacks_gpu:
+        client, mesh = connect(config)
+        if config.elasticity.recheck and isinstance(client, NodeClient) and not this_worker.lacks_gpu:
             entry.burn_in()  # test the CPU while a spare is idle; not before it has a GPU, as this starts CUDA's driver
-        this_worker.has_finished = False
-        return Member(config, *connections, recorder or Recorder(), probe)
+    else:
+        client, mesh = membership.client, membership.mesh
     this_worker.has_finished = False
-    return Member(config, membership.client, membership.mesh, recorder or Recorder(), probe, membership)
+    return Member(config, client, mesh, recorder or Recorder(), probe, membership)
 
 
 _client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet
@@ -151,11 +151,10 @@ def connect(config: Config) -> tuple[Client, Mesh]:
         why = "the job has ended with an earlier pipeline training; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
     global _client_with_rank, _joined_client
-    client_with_rank = _client_with_rank
-    _client_with_rank = None
-    client = client_with_rank or (
+    client = _client_with_rank or (
         NodeClient.connect(deadline=Deadline(elasticity.wait_for_workers_s)) if is_launched else SoloClient()
     )
+    _client_with_rank = None
     mesh = Mesh(
         worker_id=client.worker_id,
         host_id=client.host_id,

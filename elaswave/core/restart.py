@@ -9,7 +9,7 @@ In a script with several trainings, the earlier ones resume from the checkpoints
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -175,9 +175,14 @@ class Restart:
                     f"elaswave: the job has gone back to step {step} {earlier_tries} times (elasticity.tries)"
                 )
                 raise error
-            size = len(ids) + num_coming
-            request = Request(checkpoint=str(origin or ""), training=training, old_workers=[*ids], num_workers=size)
-            self.ask(replace(request, needs_all=needs_all))
+            request = Request(
+                checkpoint=str(origin or ""),
+                training=training,
+                old_workers=[*ids],
+                num_workers=len(ids) + num_coming,
+                needs_all=needs_all,
+            )
+            self.ask(request)
         except OSError:
             raise error from None
         if origin is None:

@@ -40,12 +40,10 @@ class Speeds:
         self._rules = SlownessRules(
             slow=planner.slow_factor, cleared=planner.cleared_factor, steps=planner.slow_reports
         )
-        self._profile: Profile | None = None
         self._agreed: AgreedCosts | None = None
         self.standby: tuple[MedianTimings, dict[str, int]] | None = None
 
     def set_profile(self, profile: Profile) -> None:
-        self._profile = profile
         self._agreed = AgreedCosts(profile=profile)
 
     @property
@@ -82,9 +80,8 @@ class Speeds:
         newest = max(range(len(rows)), key=lambda index: (rows[index][0], -index))
         world = member.world()
         gathered = gather_json(world, to_json(self.agreed) if world.rank == newest else None)
-        assert self._profile is not None
         if list(rows[newest]) != own_version:
-            self._agreed = replace(from_json(AgreedCosts, gathered[newest]), profile=self._profile)
+            self._agreed = replace(from_json(AgreedCosts, gathered[newest]), profile=self.agreed.profile)
         return True
 
     def relieve(self, rank: int) -> None:

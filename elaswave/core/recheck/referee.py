@@ -302,11 +302,10 @@ class Referee:
             return None
         candidates = [*(differences[suspect] for suspect in verdict.suspects), *differences.values()]
         first = next((difference for difference in candidates if difference.operation), candidates[0])
-        step = self._member.step + 1
         return Finding(
             verdict=with_teammates(verdict, compared_teams),
             subject=Subject.GRADIENTS,
-            step=step,
+            step=self._member.step + 1,
             batch=batch,
             operation=first.operation,
             place=first.place,
