@@ -10,8 +10,8 @@ the step is told, as an upper bound.
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -180,14 +180,9 @@ def _allowed_backends() -> list[SDPBackend]:
     return [backend for backend, is_allowed in switches.items() if is_allowed]
 
 
-@contextmanager
-def _allowing(backends: list[SDPBackend]) -> Iterator[None]:
-    """Let `scaled_dot_product_attention` use only these backends in this block."""
-    if backends == _allowed_backends():
-        yield
-        return
-    with sdpa_kernel(backends):
-        yield
+def _allowing(backends: list[SDPBackend]) -> AbstractContextManager[object]:
+    """Return a context in which `scaled_dot_product_attention` uses only these backends."""
+    return nullcontext() if backends == _allowed_backends() else sdpa_kernel(backends)
 
 
 def _sdpa_call_for(name: str, arguments: Arguments) -> Callable[[], object]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from functools import cache, lru_cache
 from itertools import compress
 from operator import attrgetter, lt
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,7 +21,7 @@ import torch
 from elaswave.base.device_copies import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
 from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.loops import WeighAll, weigh
-from elaswave.base.splitmix import MASK
+from elaswave.base.splitmix import MASK, mix
 
 BLOCK = 1 << 16
 """Number of positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level
@@ -276,15 +276,14 @@ class Digests:
 
     def _receive(self, values: torch.Tensor) -> None:
         """Add the sums that the queued kernels have computed, which the host has read as `values`, to their digests."""
-        unread = self._unread
-        self._unread = []
         remaining = np.array(values.tolist(), np.int64).view(np.uint64)
-        for launch, _ in unread:
+        for launch, _ in self._unread:
             totals = np.zeros(len(launch.keys), np.uint64)
             np.add.at(totals, launch.key_numbers, remaining[: len(launch.numbers)] * launch.factors)
             remaining = remaining[len(launch.numbers) :]
             for key, total in zip(launch.keys, totals.tolist(), strict=True):
                 self.note(key, total)
+        self._unread = []
 
     def begin(self) -> None:
         """Start to copy the results to the host, so that `results` needn't wait for device work queued after this."""
@@ -356,27 +355,20 @@ def _weigh_all_of(shapes: tuple[tuple[str, int, int], ...]) -> WeighAll:
     return WeighAll(pieces_by_tensor)
 
 
-def _mix(value: np.ndarray) -> np.ndarray:
-    """Return splitmix64 (https://doi.org/10.1145/2714064.2660195) of every uint64."""
-    value = value + np.uint64(0x9E3779B97F4A7C15)
-    value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return value ^ (value >> np.uint64(31))
-
-
 @cache
 def _table() -> torch.Tensor:
     """Return the odd weights of the words in a block, (BLOCK,) int64.
 
     Only some are used if a word holds several elements.
     """
-    return torch.from_numpy((_mix(np.arange(BLOCK, dtype=np.uint64)) | np.uint64(1)).view(np.int64))
+    words: Any = np.arange(BLOCK, dtype=np.uint64)  # `mix` scrambles all at once
+    return torch.from_numpy(np.asarray(mix(words) | 1).view(np.int64))
 
 
 @lru_cache(maxsize=1 << 16)
 def _block_weight(block: int) -> int:
     """Return the hash's odd, pseudo-random multiplier for a block of positions."""
-    return int(_mix(np.array([block ^ 0x5851F42D4C957F2D], np.uint64))[0]) | 1
+    return mix(int(block) ^ 0x5851F42D4C957F2D) | 1
 
 
 @cache

@@ -43,8 +43,6 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
     rounding, into integers worth 2**24, 2**-16, 2**-56 and 2**-96. Elements count as if multiplied by 2**exponent.
     Raises NumericsError if the gradient is infinite or NaN, or the sum reaches `SQUARES_BOUND`.
     """
-    if not len(squares):
-        return (0,) * LIMBS
     with np.errstate(invalid="ignore"):
         rest = np.ldexp(squares.numpy(), FIRST_LIMB_BITS + 2 * exponent)
     if not (total := rest.sum()) < np.ldexp(SQUARES_BOUND, FIRST_LIMB_BITS):

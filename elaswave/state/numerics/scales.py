@@ -146,12 +146,11 @@ class Scales:
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
         """Read the scales from the scalars of a state. States of older releases have none, so all scales are 1."""
-        stored = (
-            (name.removeprefix(SCALES_PREFIX), value)
+        numbers = {
+            name.removeprefix(SCALES_PREFIX): int(value or 0)
             for name, value in scalars.items()
             if name.startswith(SCALES_PREFIX)
-        )
-        numbers = {name: int(value or 0) for name, value in stored}
+        }
         changes = numbers.pop(COUNT, 0)
         squares = {int(name.removeprefix(SQUARE)): numbers[name] for name in numbers if name.startswith(SQUARE)}
         gradients = {int(name): numbers[name] for name in numbers if not name.startswith(SQUARE)}

@@ -6,6 +6,7 @@ Exact sums have the same bits, whichever worker computes which batch; see `numer
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
+from itertools import accumulate, pairwise
 
 import torch
 from torch import nn
@@ -14,7 +15,6 @@ from elaswave.base.allocation import allocate, scratch
 from elaswave.base.device import CPU
 from elaswave.base.device_copies import PendingRead
 from elaswave.base.kernels import loops
-from elaswave.base.ranges import Range
 from elaswave.config import Numerics
 from elaswave.state.numerics.audit import SumAudit, SumDigests
 from elaswave.state.numerics.collectives import CollectiveGroup, can_overlap, equal_shares, share_of
@@ -63,9 +63,11 @@ class Sums(Scaled):
         self.parameters = list(parameters)
         self.exponents = list(exponents)
         self.device = device
-        self._bounds = _bounds_of(parameters)
+        # A complex number counts as two elements.
+        sizes = [parameter.numel() * (1 + parameter.is_complex()) for parameter in parameters]
+        self._bounds = [*pairwise(accumulate(sizes, initial=0))]  # of each parameter, in the order of all elements
         self._buckets = buckets_of(self._bounds)
-        self._size = self._bounds[-1][1] if self._bounds else 0
+        self._size = sum(sizes)
         self._indices = range(len(parameters))
         self._is_exact = numerics is not Numerics.FAST
         self._is_compact = numerics is Numerics.COMPACT
@@ -532,17 +534,6 @@ def _sum_audited(workers: CollectiveGroup, addends: torch.Tensor, room: torch.Te
     workers.reduce_scatter(addends, own_sums)
     audit.add_total([(start, stop)], own_sums)
     return own_sums
-
-
-def _bounds_of(parameters: Sequence[nn.Parameter]) -> list[Range]:
-    """Return the range of each parameter in the order of all elements; a complex number counts as two."""
-    bounds = list[Range]()
-    start = 0
-    for parameter in parameters:
-        stop = start + parameter.numel() * (1 + parameter.is_complex())
-        bounds.append((start, stop))
-        start = stop
-    return bounds
 
 
 def _as_gradient_of(parameter: nn.Parameter, mean: torch.Tensor) -> torch.Tensor:
