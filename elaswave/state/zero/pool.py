@@ -369,15 +369,10 @@ class Pool:
             return
         for shard, handle in transfer.receives.items():
             if handle is None or handle.done:
-                self._accept(self.copies[shard], transfer)
-
-    @staticmethod
-    def _accept(copy: ShardCopy, transfer: CopyTransfer) -> None:
-        """Tell a shard's copy what it has received: a whole state, or a gradient if the transfer has a scale."""
-        if transfer.scale is None:
-            copy.accept(transfer.version, transfer.scalars)
-        else:
-            copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
+                if transfer.scale is None:  # a whole state has arrived, and not a gradient
+                    self.copies[shard].accept(transfer.version, transfer.scalars)
+                else:
+                    self.copies[shard].accept_update(transfer.version, transfer.scalars, transfer.scale)
 
     def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
         """Return what this worker can contribute to a recovery: its own shard at these versions, and its copies."""

@@ -6,6 +6,7 @@ every domain. If the shift leads to the owner's own pipeline stage, two owners e
 more than half of the members, the others keep more copies, so that every shard also exists outside of its domain.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -255,13 +256,11 @@ def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[s
     `ordered` lists the workers that have it, its owner first, and `owned` tells whether that owner is among them.
     """
     servers: dict[int, str] = {i: workers[0] for i, workers in enumerate(ordered) if owned[i]}
-    load: dict[str, int] = {}
-    for worker in servers.values():
-        load[worker] = load.get(worker, 0) + 1
+    load = Counter(servers.values())
     orphans = [i for i in range(len(ordered)) if not owned[i]]
     for i in sorted(orphans, key=lambda shard: (len(ordered[shard]), shard)):
-        servers[i] = min(ordered[i], key=lambda worker: (load.get(worker, 0), worker))
-        load[servers[i]] = load.get(servers[i], 0) + 1
+        servers[i] = min(ordered[i], key=lambda worker: (load[worker], worker))
+        load[servers[i]] += 1
     return tuple(servers[i] for i in range(len(ordered)))
 
 

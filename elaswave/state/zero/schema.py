@@ -3,7 +3,7 @@
 import copy
 import hashlib
 import inspect
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -257,9 +257,9 @@ class _Trial:
     def _make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
         try:
             return self._make(with_options(parameters, self._options))
+        except ConfigError:
+            raise
         except (TypeError, ValueError) as error:
-            if isinstance(error, ConfigError):
-                raise
             kind = getattr(self._make, "func", self._make)
             name = getattr(kind, "__name__", repr(kind))
             why = f"cannot be made of flat parts of weights, in {len(self._options)} parameter groups: {error}"
@@ -284,8 +284,7 @@ class _Trial:
     def copied(self, schema: Schema) -> "_Trial":
         """Return a new trial that has only what a snapshot would restore, to test that the optimizer needs no more."""
         other = copy.copy(self)
-        other.random = torch.Generator()
-        other.random.set_state(self.random.get_state())
+        other.random = torch.Generator().set_state(self.random.get_state())
         other.parameters = [[nn.Parameter(p.detach().clone()) for p in group] for group in self.parameters]
         other.optimizer = self._make_optimizer(other.parameters)
         for group, copied_group in zip(self.optimizer.param_groups, other.optimizer.param_groups, strict=True):
@@ -393,8 +392,6 @@ def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
 def _has_parameters(value: object) -> bool:
     if isinstance(value, Mapping):
         return _has_parameters([*value.keys(), *value.values()])
-    if isinstance(value, str | bytes) or not isinstance(value, Iterable | torch.optim.Optimizer):
-        return False
     if isinstance(value, torch.optim.Optimizer | nn.Parameter):
         return True
     return isinstance(value, list | tuple | set) and any(map(_has_parameters, value))
