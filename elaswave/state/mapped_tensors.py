@@ -12,13 +12,12 @@ import tempfile
 from bisect import bisect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
-from elaswave.base.log import log
+from elaswave.base.log import log, warn_once
 from elaswave.state.numerics.digests import flat
 
 FREE_SHARE_MIN = 0.05  # of a file system, which tensors leave to others
@@ -133,13 +132,9 @@ def moved_to_file(tensor: torch.Tensor, store: Callable[[torch.Tensor], torch.Te
     try:
         return store(tensor)
     except (OSError, RuntimeError) as error:  # torch raises the second one if it can't map a file
-        _warn_once(getattr(error, "strerror", None) or "a file can't be mapped")
+        why = getattr(error, "strerror", None) or "a file can't be mapped"
+        warn_once(log, f"whole weights stay in memory, as {tempfile.gettempdir()} can't take them ({why}); set TMPDIR")
         return tensor
-
-
-@cache
-def _warn_once(why: str) -> None:
-    log.warning(f"whole weights stay in memory, as {tempfile.gettempdir()} can't take them ({why}); set TMPDIR")
 
 
 def write_bytes(tensor: torch.Tensor, path: Path) -> None:

@@ -89,8 +89,9 @@ def finish(unfinished: Path, common: CommonState) -> Path:
         "overflow": False,
         "clip_grad": common.clip_norm,
         "param_groups": groups,
+        "ds_version": DEEPSPEED_VERSION,
+        "universal_checkpoint_info": info,
     }
-    optimizer |= {"ds_version": DEEPSPEED_VERSION, "universal_checkpoint_info": info}
     torch.save(optimizer, unfinished / OPTIMIZER_FILE)
     default_scheduler = {"last_batch_iteration": common.step - 1, "last_epoch": common.step}
     model = {
@@ -198,12 +199,10 @@ def _kind_and_name(key: str) -> tuple[str, str]:
 
 def _is_complete(folder: Path) -> bool:
     """Return whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
-    if not (folder / MODEL_FILE).is_file() or not (folder / OPTIMIZER_FILE).is_file():
-        return False
     parameters = list(_files_by_parameter(folder))
     kinds = {frozenset(file.name for file in states) for states in parameters if len(states) > 1}
     archives = [folder / MODEL_FILE, folder / OPTIMIZER_FILE, *(file for states in parameters for file in states)]
-    return len(kinds) == 1 and all(map(is_whole_archive, archives))
+    return all(map(is_whole_archive, archives)) and len(kinds) == 1
 
 
 def _files_by_parameter(folder: Path) -> Iterator[list[Path]]:

@@ -9,7 +9,6 @@ Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
 
 import hashlib
 import json
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -28,6 +27,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.storage import WriteResult
 
+from elaswave.base.grouping import grouped
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, remote, storage, uploads
@@ -253,11 +253,8 @@ class _Read(NamedTuple):
 def read_into(folder: Path, shard: Sequence[Piece], table: PieceTable | None = None) -> None:
     """Fill a shard from a checkpoint of any layout; raises ConfigError if something is missing or damaged."""
     table = table or read_table(folder)
-    reads_by_file = defaultdict[str, list[_Read]](list)
     with _reading(folder):
-        for piece in shard:
-            for name, read in _reads_for(piece, table):
-                reads_by_file[name].append(read)
+        reads_by_file = grouped((name, read) for piece in shard for name, read in _reads_for(piece, table))
         for name, reads in reads_by_file.items():
             with open_for_pieces(folder / name) as file:
                 for read in reads:

@@ -34,7 +34,7 @@ def pretrained(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
 
     def reset():  # other tests of this process ask for sharding, too
         pretrained.end_loading()
-        for cached in (*caches, mapped_tensors._warn_once):
+        for cached in (*caches, mapped_tensors.warn_once):
             cached.cache_clear()
 
     reset()
