@@ -85,7 +85,14 @@ _warning_if = partial(_finding_if, Level.WARNING)
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
     """Evaluate the facts about a machine, and return the findings of all checks."""
-    return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine), *_storage(machine))
+    return (
+        *_software(machine),
+        *_kernel(machine),
+        *_network(machine),
+        *_limits(machine),
+        *_resources(machine),
+        *_storage(machine),
+    )
 
 
 def patch_findings() -> Iterator[Finding]:
@@ -239,8 +246,7 @@ def _network(machine: Machine) -> Iterator[Finding]:
 
 
 def _resources(machine: Machine) -> Iterator[Finding]:
-    """Yield the findings about limits, temporary and open files, and the space and locks of the run folders' disk."""
-    yield from _limits(machine)
+    """Yield the findings about temporary and open files, and the space and locks of the run folders' disk."""
     remedy = "set TMPDIR to a writable folder: torchrun stores the workers' errors there"
     yield _failure_if("temporary files", machine.temporary_problem, remedy, "writable")
     files = f"{machine.open_files:,}"
@@ -511,10 +517,9 @@ def run(argv: Sequence[str]) -> int:
         preflight.check_port(args.port)
     seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)  # parsed as for a job of several nodes
     machine = inspect_machine(Path(args.runs).absolute(), args.port, seeds)
-    findings = judge(machine)
-    findings += tuple(patch_findings())
+    findings = [*judge(machine), *patch_findings()]
     if args.burn_in is not None and not any(
         finding.level is Level.FAILURE for finding in findings if finding.what == "torch"
     ):
-        findings += tuple(_burn_in(args.burn_in))
+        findings += _burn_in(args.burn_in)
     return _conclude(args, words, machine, findings)

@@ -39,8 +39,14 @@ _TIMEX_BYTES = 512  # more than the kernel's structure takes on any platform
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _READ_TIMEOUT_S = 60.0
 
-_PUBLISHER_SCRIPT = "import sys; from elaswave.links.link import ReadProbe; probe = ReadProbe()\n"
-_PUBLISHER_SCRIPT += "sys.stdout.buffer.write(probe.published); sys.stdout.flush(); sys.stdin.read()"
+_PUBLISHER_SCRIPT = """
+import sys
+from elaswave.links.link import ReadProbe
+probe = ReadProbe()
+sys.stdout.buffer.write(probe.published)
+sys.stdout.flush()
+sys.stdin.read()  # until `Popen` closes it at the end of its context
+"""
 _READER_SCRIPT = """
 import struct, sys
 import numpy as np
@@ -216,7 +222,6 @@ def _can_read_peer_memory() -> bool:
     with subprocess.Popen(
         [sys.executable, "-c", _PUBLISHER_SCRIPT], stdin=pipe, stdout=pipe, stderr=silent
     ) as publisher:
-        assert publisher.stdin is not None
         assert publisher.stdout is not None
         probe = publisher.stdout.read(PROBE_BYTES)
         try:
@@ -224,8 +229,6 @@ def _can_read_peer_memory() -> bool:
             return subprocess.run(command, stderr=silent, timeout=_READ_TIMEOUT_S).returncode == 0
         except subprocess.TimeoutExpired:
             return False
-        finally:
-            publisher.stdin.close()
 
 
 def _synchronized() -> bool | None:

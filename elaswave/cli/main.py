@@ -103,8 +103,7 @@ def _dispatch(words: list[str]) -> int:
     if words[0] in ("--version", "-V", "version"):
         print(f"elaswave {importlib.metadata.version('elaswave')}")
         return 0
-    name = words[0]
-    rest = words[1:]
+    name, *rest = words
     if name not in COMMANDS:
         return _fail(
             f"unknown command '{name}'; {did_you_mean(name, COMMANDS)}use one of {', '.join(COMMANDS)}", EXIT_USAGE

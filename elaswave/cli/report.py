@@ -118,8 +118,7 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("spot trace", trace_text(run.trace)))
     if mttrs_s:
         of_several = f" median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}" if len(mttrs_s) > 1 else ""
-        text = duration(median(mttrs_s)) + of_several
-        rows.append(("MTTR", f"{text}, from a failure to the end of its step"))
+        rows.append(("MTTR", f"{duration(median(mttrs_s))}{of_several}, from a failure to the end of its step"))
     rows.extend(
         (
             "repaired",

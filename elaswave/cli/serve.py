@@ -1,6 +1,6 @@
 """`elaswave serve`: serves a live job as a web page, as JSON, and as metrics for Prometheus."""
 
-import threading
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -21,8 +21,7 @@ def run(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     host, port = address_of(arguments.listen)
     folder = Path(arguments.run) if arguments.patient else find_run(arguments.run)
-    server = _open(RunPages(folder), (host, port), patient=arguments.patient)
-    with server:
+    with _open(RunPages(folder), (host, port), patient=arguments.patient) as server:
         shown = f"[{host}]" if ":" in host else host
         print(f"http://{shown}:{server.server_address[1]}/  (metrics at /metrics; Ctrl-C ends it)", flush=True)
         server.serve_forever()
@@ -38,7 +37,6 @@ def address_of(text: str) -> tuple[str, int]:
 
 def _open(pages: RunPages, address: tuple[str, int], *, patient: bool) -> LiveServer:
     """Open the server at an address. If that fails, keep trying if `patient`, or else raise ConfigError."""
-    pause = threading.Event()
     while True:
         try:
             return LiveServer(pages, address)
@@ -46,4 +44,4 @@ def _open(pages: RunPages, address: tuple[str, int], *, patient: bool) -> LiveSe
             if not patient:
                 remedy = f"{error}; choose another one, such as {address[0]}:0 for a free port"
                 raise ConfigError("--listen", f"{address[0]}:{address[1]}", remedy) from None
-        pause.wait(TRY_AGAIN_S)
+        time.sleep(TRY_AGAIN_S)

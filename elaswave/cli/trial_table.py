@@ -1,8 +1,9 @@
 """Builds the table rows that say what the runs of `elaswave doctor SCRIPT` have shown about the script (pure)."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from elaswave.base.formatting import duration, size
 from elaswave.cli.trial_comparison import Row
@@ -50,14 +51,6 @@ def world_size_row(stock: Training, workers: int) -> Row:
     return Row("world size", str(stock.world_size), str(workers), why, is_problem=True)
 
 
-def fast_row(stock: Training | None, fast: Training) -> Row:
-    """Return the row that compares the step time with fast numerics to that under torchrun (`stock`)."""
-    what = "the same with fast numerics"
-    if stock is None:
-        return Row(what, "-", duration(fast.step_s))
-    return Row(what, duration(stock.step_s), duration(fast.step_s), f"{fast.step_s / stock.step_s:.2f} x")
-
-
 def uncompared_rows(ours: Training) -> Iterator[Row]:
     """Yield the last learning rate and update size under elaswave, for a script without a run under torchrun."""
     last_step = max(ours.updates)
@@ -67,16 +60,18 @@ def uncompared_rows(ours: Training) -> Iterator[Row]:
 
 def cost_rows(stock: Training | None, ours: Training, fast: Training | None) -> Iterator[Row]:
     """Yield the rows for step time and peak memory: under torchrun (`stock`), elaswave (`ours`), and fast numerics."""
-    memory = f"peak {ours.device} memory"
-    fast_rows = [] if fast is None else [fast_row(stock, fast)]
+    stock_s, stock_bytes = (None, None) if stock is None else (stock.step_s, stock.peak_bytes)
+    yield _cost_row("time of a step", stock_s, ours.step_s, duration)
+    if fast is not None:
+        yield _cost_row("the same with fast numerics", stock_s, fast.step_s, duration)
+    yield _cost_row(f"peak {ours.device} memory", stock_bytes, ours.peak_bytes, size)
+
+
+def _cost_row(what: str, stock: float | None, ours: float, text_of: Callable[[Any], str]) -> Row:
+    """Return the row for a cost under elaswave, with its ratio to that under torchrun (`stock`) if there is one."""
     if stock is None:
-        yield Row("time of a step", "-", duration(ours.step_s))
-        yield from fast_rows
-        yield Row(memory, "-", size(ours.peak_bytes))
-        return
-    yield Row("time of a step", duration(stock.step_s), duration(ours.step_s), f"{ours.step_s / stock.step_s:.2f} x")
-    yield from fast_rows
-    yield Row(memory, size(stock.peak_bytes), size(ours.peak_bytes), f"{ours.peak_bytes / stock.peak_bytes:.2f} x")
+        return Row(what, "-", text_of(ours))
+    return Row(what, text_of(stock), text_of(ours), f"{ours / stock:.2f} x")
 
 
 def attention_rows(output: str) -> Iterator[Row]:
@@ -149,12 +144,16 @@ def main_worker_row(healthy: TrialRun, killed: TrialRun, kill: Kill) -> Row:
     return replace(bits, what=what, ours="yes", remark=f"{when}; {remark}")
 
 
+def _failure_of(killed: TrialRun) -> str:
+    """Describe a failure that has followed the kill, or else why the run has not come to its end; empty if neither."""
+    failure = further_failure(killed.history, killed.output)
+    return failure or (killed.problem and describe_failure(killed.problem, killed.output))
+
+
 def _problem_after(kill: Kill, healthy: TrialRun, killed: TrialRun) -> str:
     """Return what has gone wrong after a kill, compared with the healthy run, or an empty text if nothing has."""
-    if line := further_failure(killed.history, killed.output):
-        return line
-    if killed.problem:
-        return describe_failure(killed.problem, killed.output)
+    if failure := _failure_of(killed):
+        return failure
     if why := why_not_elastic(killed):
         return why
     if healthy.has_ended and _last_commit(killed) > _last_commit(healthy):
@@ -222,13 +221,10 @@ def conclusion(rows: Sequence[Row], logs: str) -> str:
 
 def failure_rows(healthy: TrialRun, killed: TrialRun, killed_step: int) -> Iterator[Row]:
     """Yield the rows for the run with a kill: the time to recover, and whether the result is bitwise identical."""
-    if line := further_failure(killed.history, killed.output):
-        yield Row("time to recover", "", "-", line, is_problem=True)
-        return
+    failure = _failure_of(killed)
     recovered = [recovery for recovery in recoveries(killed.history) if recovery.mttr_s is not None]
-    if killed.problem or not recovered:
-        why = f"no step has followed a kill in step {killed_step}"
-        why = describe_failure(killed.problem, killed.output) if killed.problem else why
+    if failure or not recovered:
+        why = failure or f"no step has followed a kill in step {killed_step}"
         yield Row("time to recover", "", "-", why, is_problem=True)
         return
     is_replaced = _is_replaced(healthy, killed)
