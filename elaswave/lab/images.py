@@ -176,10 +176,9 @@ class Perceptron(_Classifier):
     def _layer(self, position: int) -> nn.Module:
         """Build the layer at `position`: the input layer at 0, then the hidden layers, and last the one for logits."""
         config = self._config
-        width = self._config.width
         if position > config.layers:
-            return self._linear(width, config.classes, position)
-        linear = self._linear(width if position else config.sequence_length, width, position)
+            return self._linear(config.width, config.classes, position)
+        linear = self._linear(config.width if position else config.sequence_length, config.width, position)
         return Hidden(linear) if position else Grey(config, linear)
 
     def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
@@ -221,7 +220,7 @@ class Digits:
 
     def sample(self, index: int) -> torch.Tensor:
         """Return image `index` as (pixels + 1,) int64: its grey values, below model.vocabulary, and then its digit."""
-        return self._rows[index]
+        return self._rows[index].long()  # large sets keep bytes
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Split (batch, pixels + 1) samples into images (batch, pixels) and digits (batch, 1)."""
@@ -273,9 +272,6 @@ class _MnistTask(Digits):
             raise ConfigError("model.vocabulary", config.model.vocabulary, f"MNIST has {mnist.WHITE + 1} grey values")
         images, digits = mnist.training_images(type(self).pixel_map, config.training.seed, number)
         self._rows = torch.cat([images, digits[:, None].to(images.dtype)], 1)  # bytes, as a job holds all its tasks
-
-    def sample(self, index: int) -> torch.Tensor:
-        return self._rows[index].long()
 
 
 class PermutedMnist(_MnistTask):

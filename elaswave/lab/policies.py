@@ -9,7 +9,8 @@ its favour: whether to borrow is decided by the end of a step.
 import heapq
 import math
 from collections.abc import Container, Sequence
-from itertools import pairwise
+from contextlib import suppress
+from itertools import accumulate, pairwise
 
 from elaswave.base.grouping import grouped
 from elaswave.base.topology import View
@@ -176,11 +177,8 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
         raise ConfigError("parallelism.stages", depth, f"the model does not fit {len(view.members)} workers")
     shares = [_shares(profile.costs, [templates[size] for size in sizes], config.micro_batches) for sizes in choices]
     best = min(range(len(choices)), key=lambda i: shares[i][0])  # the choice whose step ends first
-    pipelines = []
-    first = 0
-    for size in choices[best]:
-        pipelines.append((tuple(range(first, first + size)), templates[size]))
-        first += size
+    member_ranges = pairwise(accumulate(choices[best], initial=0))
+    pipelines = [(tuple(range(first, stop)), templates[stop - first]) for first, stop in member_ranges]
     # Shorter pipelines are aligned at their last stage.
     deepest = max(choices[best])
     stages = [
@@ -200,10 +198,8 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
     limit = ROOM * max(sum(sizes[start:stop]) for start, stop in pairwise(healthy))
     templates = {}
     for size in range(math.ceil(depth / ROOM), min(workers, profile.num_layers) + 1):
-        try:
+        with suppress(ConfigError):  # the model doesn't fit
             templates[size] = cut(profile.costs, [1.0] * size, memory=sizes, limit=limit)
-        except ConfigError:
-            continue
     return templates
 
 
@@ -239,10 +235,9 @@ def _shares(
     chosen = []
     end = 0.0
     for _ in range(num_micro_batches):
-        finish, pipeline = queue[0]
+        end, pipeline = queue[0]  # never earlier than the one before
         chosen.append(pipeline)
-        end = max(end, finish)
-        heapq.heapreplace(queue, (finish + slowest[pipeline], pipeline))
+        heapq.heapreplace(queue, (end + slowest[pipeline], pipeline))
     return end, chosen
 
 

@@ -309,9 +309,9 @@ class ElasticSGD(ByParameter):
             state["squares"].zero_()
         if summed and group["per_sample"]:
             state["squares"].add_(gradient)
-        elif summed:
-            state["squares"].addcmul_(gradient, gradient)
-        if not (summed and group["per_sample"]):
+        else:
+            if summed:
+                state["squares"].addcmul_(gradient, gradient)
             pull = (weight - state["anchor"]).mul_(state["importance"])
             slope = gradient.add(pull, alpha=group["strength"])
             if group["weight_decay"]:

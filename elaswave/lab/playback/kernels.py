@@ -7,7 +7,7 @@ they are large. What is read from the device is made up.
 import math
 import mmap
 import sys
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
@@ -270,13 +270,12 @@ class KernelRecorder(TorchDispatchMode):
         if name == "is_pinned":
             return args[0].untyped_storage() in self._pinned
         is_pinned = bool(options.pop("pin_memory", False)) or name == "_pin_memory"
-        run: Callable[..., Any] = (lambda tensor, *_: tensor.clone()) if name == "_pin_memory" else func
         if name in ("empty", "zeros"):
             return self._allocate(func(*args, **options | {"device": DEVICE}), is_pinned=is_pinned)
         num_bytes = max(map(bytes_of, tensors_in(args)), default=0)
         if num_bytes > LARGE_BYTES:
             return self._skip_on_host(func, name, args, options, num_bytes)
-        result = run(*args, **options)
+        result = args[0].clone() if name == "_pin_memory" else func(*args, **options)
         if is_pinned:
             self._pinned.add(result.untyped_storage())
         return result

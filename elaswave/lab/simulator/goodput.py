@@ -131,12 +131,9 @@ def live(
     The failures must be in order of time. `reached` is called with the hours simulated so far.
     """
     everyone = np.ones(cluster.ranks, bool)
-    nobody = np.zeros(cluster.ranks, bool)
     periods = Periods(job.work)
     unit_s = job.step_s / periods.of(OURS, everyone)
     lives = {name: _Life(name, policy_costs, job, cluster, periods, unit_s) for name, policy_costs in costs.items()}
-    for life in lives.values():
-        life.enter(0.0, everyone, nobody)
     powered_s = 0.0
     num_alive = cluster.ranks
     since_s = 0.0
@@ -188,7 +185,7 @@ class _Life:
     def __init__(
         self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: Periods, unit_s: float
     ) -> None:
-        """Prepare the run of the policy `name`; `enter` starts it.
+        """Start the run of the policy `name`, with all workers of the cluster.
 
         `periods` gives step times in units of the layers' costs, and `unit_s` is the seconds of one such unit.
         """
@@ -199,15 +196,14 @@ class _Life:
         self._cluster = cluster
         self._periods = periods
         self._unit_s = unit_s
-        self._from_s = self._saved_s = 0.0  # when work goes on; when the last checkpoint was written
-        self._step_s = math.inf  # infinite while the job can't train
+        self._saved_s = 0.0  # when the last checkpoint was written
         self._since_saved_s = 0.0
-        # By rank: the workers that the job has taken in, and those of them that the policy doesn't leave idle.
-        self._used = self._busy = np.zeros(cluster.ranks, bool)
+        self._enter(0.0, alive=np.ones(cluster.ranks, bool), slow=np.zeros(cluster.ranks, bool))
 
-    def enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
-        """Resume work at `at_s` with these workers, and compute the time of their step."""
+    def _enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
+        """Resume work at `at_s` with these workers, and compute their step's time: infinite if they can't train."""
         self._from_s = at_s
+        # By rank: the workers that the job has taken in, and those of them that the policy doesn't leave idle.
         self._used = alive
         self._busy = busy(self._name, self._job.work, alive)
         self._step_s = self._step_time_s(alive, slow) + self._costs.agreements * agreement_s(int(alive.sum()))
@@ -267,7 +263,7 @@ class _Life:
     def _stop(self, pause_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
         """Account for a pause of `pause_s` seconds, and then resume work with these live and slow workers."""
         self.account.stopped_s += pause_s
-        self.enter(self._from_s + pause_s, alive, slow)
+        self._enter(self._from_s + pause_s, alive, slow)
 
     def _step_time_s(self, alive: np.ndarray, slow: np.ndarray) -> float:
         """Return the seconds of a step. A slow worker delays everyone, unless the policy leaves it out."""
@@ -350,14 +346,13 @@ def summary(study: Study, lives: Sequence[Mapping[str, Account]]) -> dict[str, d
 
 def report_of(study: Study, settings: Mapping[str, Any]) -> dict[str, Any]:
     """Run the study and its sweeps, and return all that the report shows, as the plain values of `report.json`."""
-    lives = study.lives()
     return {
         "settings": dict(settings),
         "cluster": asdict(study.cluster),
         "is_beyond_limit": is_beyond_limit(study.cluster.ranks, study.cluster.per_node),
         "days": study.days,
         "seeds": study.seeds,
-        "policies": summary(study, lives),
+        "policies": summary(study, study.lives()),
         "by_ranks": _sweep(study, "ranks", _sizes(study)),
         "by_mtbf_h": _sweep(study, "mtbf_h", [study.cluster.mtbf_h * share for share in RATES if study.cluster.mtbf_h]),
         "costs": {

@@ -7,6 +7,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
+from elaswave.base.grouping import grouped
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.dataflow import path_through
@@ -170,10 +171,8 @@ def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple
         np.add.at(edges[chunk % num_stages], bounds[0], 1)
         np.add.at(edges[chunk % num_stages], bounds[1], -1)
     held = edges.cumsum(axis=1)[:, :-1] > 0  # (P, L)
-    units_by_stages: dict[tuple[int, ...], list[int]] = {}
-    for unit, users in enumerate(profile.users):
-        stages = np.flatnonzero(held[:, list(users)].any(axis=1))
-        units_by_stages.setdefault(tuple(stages.tolist()), []).append(unit)
+    stages_by_unit = (np.flatnonzero(held[:, list(users)].any(axis=1)).tolist() for users in profile.users)
+    units_by_stages = grouped((tuple(stages), unit) for unit, stages in enumerate(stages_by_unit))
     return tuple((tuple(units), stages) for stages, units in units_by_stages.items())
 
 
