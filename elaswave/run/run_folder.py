@@ -194,11 +194,9 @@ def _make_new(parent: Path, name: str) -> Path:
     """Create and return a new folder of this name, with a number as a suffix if the name is taken."""
     for suffix in ("", *(f"-{n}" for n in range(2, 1000))):
         folder = parent / (name + suffix)
-        try:
+        with contextlib.suppress(FileExistsError):
             folder.mkdir()
-        except FileExistsError:
-            continue
-        return folder
+            return folder
     raise LaunchError(f"{parent / name} and 998 numbered folders of that name already exist; remove some")
 
 
@@ -255,7 +253,7 @@ def of_newest_training(folder: Path) -> Path:
 def describe_trainings(folder: Path) -> str:
     """Return a line that names the run folders of all trainings of the same script; empty if it has only one."""
     first = of_first_training(folder.resolve())
-    last = next(n for n in count(1) if not first.with_name(f"{first.name}{LATER_TRAINING}{n + 1}").is_dir())
+    last = len(of_all_trainings(first))
     if last == 1 or not first.is_dir():
         return ""
     names = f"{LATER_TRAINING}2" + (f" to {LATER_TRAINING}{last}" if last > 2 else "")

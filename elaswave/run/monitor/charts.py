@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice, pairwise
+from itertools import accumulate, islice, pairwise
 
 from elaswave.base.formatting import duration, percent
 from elaswave.base.grouping import grouped
@@ -88,13 +88,12 @@ def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
 
 def phase_boxes(phases_s: Mapping[str, float]) -> list[Box]:
     """Return the boxes of a recovery's bar: one for each phase that took time, laid end to end."""
-    boxes = []
-    start_s = 0.0
-    for name, seconds in phases_s.items():
-        title = f"{phase_title(name)}: {duration(seconds)}"
-        boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
-        start_s += seconds
-    return boxes
+    spans_s = pairwise(accumulate(phases_s.values(), initial=0.0))
+    return [
+        Box(start_s, stop_s, f"seg-{name}", f"{phase_title(name)}: {duration(seconds)}", inset=6)
+        for (name, seconds), (start_s, stop_s) in zip(phases_s.items(), spans_s, strict=True)
+        if seconds > 0
+    ]
 
 
 def bar_chart(bars: Sequence[Bar], label: Callable[[float], str], names_width: float = 150.0) -> Markup:
@@ -165,17 +164,16 @@ def members_chart(report: RunReport) -> Markup:
     ]
     # A label needs 12 pixels, so only some of thinner lanes get one.
     named = {rank: f"rank {rank}" for i, rank in enumerate(ranks) if row >= 12 or i % math.ceil(12 / row) == 0}
-    seen: set[int] = set()
+    first_members = {member.rank: member for member in reversed(history.members)}
     lanes = []
     for member in history.members:
         until = f"failed at step {member.left_step}: {member.reason}" if member.lost else member.reason or "to the end"
         title = f"worker {member.worker_id} (pid {member.pid}), from step {member.joined_step}, {until}"
         end = (history.ended_t if member.left_t is None else member.left_t) - start
-        css_class = "life later" if member.rank in seen else "life first"
+        css_class = "life first" if member is first_members[member.rank] else "life later"
         box = Box(member.joined_t - start, end, css_class, title, inset=min(4.0, row / 5), text=member.worker_id)
         lane_top = top + row * ranks.index(member.rank)
         lanes.append(_row(named.pop(member.rank, ""), [box], x, lane_top, row, lost=end if member.lost else None))
-        seen.add(member.rank)
     return figure(height, *windows, *views, _view_labels(report, x, top), *lanes, _time_ticks(x, height - bottom))
 
 

@@ -178,9 +178,7 @@ def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None =
                     facts[Note].append(Note(t=fact.t, kind="wrong result", rank=None, text=fact.message))
                 elif isinstance(fact, Slow):
                     facts[Note].append(Note(t=fact.t, kind="slow", rank=fact.target_rank, text=fact.message))
-    by_epoch: dict[int, ViewChange] = {}
-    for view in facts[ViewChange]:
-        by_epoch.setdefault(view.epoch, view)
+    by_epoch = {view.epoch: view for view in reversed(facts[ViewChange])}  # the first report of each
     views = [view for _, view in sorted(by_epoch.items())]
     settings = config or as_mapping(run_event.get("config"))
     last_step = as_integer(as_mapping(settings.get("training")).get("steps"))
@@ -337,6 +335,16 @@ def _fault(event: RawEvent) -> RecordedFault:
     )
 
 
+_NOTES_OF_JOB: Mapping[str, tuple[type, str, str]] = {
+    Kind.REVIEWED: (event_fields.Reviewed, "wrong result", "{0.message}"),
+    Kind.REST: (event_fields.Rest, "rest", "node {0.node_id}: {0.message}"),
+    Kind.SERVER: (event_fields.Server, "server", "step {0.step}: {0.message}"),
+    Kind.WAITING: (event_fields.Waiting, "wait", "after step {0.step}: {0.message}"),
+    Kind.SCALES: (event_fields.Scales, "scales", "step {0.step}: {0.message}"),
+}
+"""The notes that name no rank, by kind of event: the event's class, the note's kind, and the format of its text."""
+
+
 def _note(event: RawEvent) -> Note:
     """Turn the event of an error, a wait, a checkpoint or the like into a one-line note for the report."""
     t = float(event["t"])
@@ -347,23 +355,12 @@ def _note(event: RawEvent) -> Note:
             fields = read(event_fields.Error, event)
             name = "damage" if fields.damaged else "warning" if fields.is_warning else "error"
             return Note(t=t, kind=name, rank=rank, text=fields.message)
-        case Kind.REVIEWED:
-            return Note(t=t, kind="wrong result", rank=None, text=read(event_fields.Reviewed, event).message)
-        case Kind.REST:
-            fields = read(event_fields.Rest, event)
-            return Note(t=t, kind="rest", rank=None, text=f"node {fields.node_id}: {fields.message}")
-        case Kind.SERVER:
-            fields = read(event_fields.Server, event)
-            return Note(t=t, kind="server", rank=None, text=f"step {fields.step}: {fields.message}")
-        case Kind.WAITING:
-            fields = read(event_fields.Waiting, event)
-            return Note(t=t, kind="wait", rank=None, text=f"after step {fields.step}: {fields.message}")
-        case Kind.SCALES:
-            fields = read(event_fields.Scales, event)
-            return Note(t=t, kind="scales", rank=None, text=f"step {fields.step}: {fields.message}")
-        case _:
+        case Kind.CHECKPOINT:
             fields = read(event_fields.Checkpoint, event)
             return Note(t=t, kind="checkpoint", rank=rank, text=f"checkpoint of step {fields.step}: {fields.path}")
+        case _:
+            event_class, name, text = _NOTES_OF_JOB[kind]
+            return Note(t=t, kind=name, rank=None, text=text.format(read(event_class, event)))
 
 
 _READERS: dict[str, Callable[[RawEvent], object]] = {
@@ -379,18 +376,12 @@ _READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.SPAN: partial(read, Span),
     Kind.WRONG: partial(read, Wrong),
     Kind.WENT_BACK: partial(read, WentBack),
-    **dict.fromkeys(
-        (Kind.ERROR, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.WAITING, Kind.REVIEWED, Kind.CHECKPOINT), _note
-    ),
+    **dict.fromkeys((Kind.ERROR, Kind.CHECKPOINT, *_NOTES_OF_JOB), _note),
 }
 
 
 def config_toml(config: Mapping[str, Any]) -> str:
-    parts = []
-    for section, values in config.items():
-        if isinstance(values, Mapping):
-            lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
-            parts.append("\n".join([f"[{section}]", *lines]))
+    parts = [_toml_table(f"[{section}]", values) for section, values in config.items() if isinstance(values, Mapping)]
     return "\n\n".join(parts) + "\n"
 
 
@@ -400,12 +391,17 @@ def faults_toml(faults: Sequence[RecordedFault]) -> str:
     for fault in faults:
         if fault.what != "heal":  # that event only records the end of another fault
             values = {"what": fault.what, "step": fault.step or 1, "phase": fault.phase or None, **fault.more}
-            lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
-            ranks = groups.setdefault("\n".join(["[[fault]]", *lines]), set())
+            ranks = groups.setdefault(_toml_table("[[fault]]", values), set())
             if fault.rank is not None and fault.more.get("victim") != "coordinator":
                 ranks.add(fault.rank)
     parts = [text + (f"\nranks = {_toml(sorted(ranks))}" if ranks else "") for text, ranks in groups.items()]
     return "\n\n".join(parts) + "\n"
+
+
+def _toml_table(header: str, values: Mapping[str, object]) -> str:
+    """Format a table of TOML under its header line, without the values that are None."""
+    lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
+    return "\n".join([header, *lines])
 
 
 def _toml(value: object) -> str:

@@ -1,7 +1,6 @@
 """Metrics of a live job for Prometheus, named after https://prometheus.io/docs/practices/naming/."""
 
 from collections.abc import Iterable, Sequence
-from itertools import accumulate
 from statistics import fmean
 
 from elaswave.errors import LaunchError
@@ -73,7 +72,5 @@ def _gauges(run: LiveRun, *, over: bool) -> list[tuple[str, str, float | None]]:
 
 def _buckets(seconds: Sequence[float]) -> list[tuple[str, float]]:
     """Count recovery times into the cumulative buckets of a Prometheus histogram, each named by its upper bound."""
-    bounds = (*MTTR_BOUNDS_S, float("inf"))
-    inside = [sum(low < value <= high for value in seconds) for low, high in zip((-1.0, *bounds), bounds, strict=False)]
-    named = ["+Inf" if bound == float("inf") else f"{bound:g}" for bound in bounds]
-    return [(name, float(count)) for name, count in zip(named, accumulate(inside), strict=True)]
+    bounds = {f"{bound:g}": bound for bound in MTTR_BOUNDS_S} | {"+Inf": float("inf")}
+    return [(name, float(sum(value <= bound for value in seconds))) for name, bound in bounds.items()]

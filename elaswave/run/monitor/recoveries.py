@@ -205,8 +205,6 @@ def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
         for epoch, group in _entries_by_epoch(history.recovered).items()
         if any(report.lost for report in group)
     }
-    if not groups:
-        return ()
     phases_of = grouped((span.worker_id, span) for span in history.spans if span.name in PHASES)
     return tuple(_recovery(history, epoch, group, phases_of) for epoch, group in sorted(groups.items()))
 

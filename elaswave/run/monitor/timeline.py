@@ -151,15 +151,14 @@ def busy_steps(history: History) -> Utilization:
             computed_s[key] = computed_s.get(key, 0.0) + span.t1 - span.t0
     busy_s = dict[int, float]()
     lasted_s = dict[int, float]()
-    epochs = dict[int, set[int]]()
+    epochs = grouped({(commit.step, commit.epoch) for commit in history.commits})
     for commit in history.commits:
-        epochs.setdefault(commit.step, set()).add(commit.epoch)
         if (seconds := computed_s.get((commit.step, commit.worker_id))) is not None:
             busy_s[commit.step] = busy_s.get(commit.step, 0.0) + seconds
             lasted_s[commit.step] = lasted_s.get(commit.step, 0.0) + (commit.step_s or 0.0)
     return Utilization(
         steps=tuple(
-            StepUtilization(step, busy_s[step] / lasted_s[step], min(epochs[step]) if len(epochs[step]) == 1 else None)
+            StepUtilization(step, busy_s[step] / lasted_s[step], epochs[step][0] if len(epochs[step]) == 1 else None)
             for step in sorted(busy_s)
             if lasted_s[step] > 0
         )
