@@ -6,7 +6,7 @@ from functools import lru_cache
 from itertools import pairwise, zip_longest
 
 from elaswave.base.ranges import Ranges, ranges_of
-from elaswave.engines.layers.planner.plan import Leg, Plan, Task, prefix_sums
+from elaswave.engines.layers.planner.plan import Leg, Plan, Task, by_team, prefix_sums
 
 # A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker
 # distributes its layers again and gets fewer micro-batches, as in Oobleck (https://arxiv.org/abs/2309.08125), but with
@@ -203,12 +203,10 @@ def retask(
 def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
     """Return, per team, the path through the stages of each of its micro-batches in a plan."""
     stage_of = plan.stage_of()
-    team_of = plan.team_of()
-    paths: list[list[StagePath]] = [[] for _ in plan.teams]
-    for task in plan.tasks:
-        path = tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs)
-        paths[team_of[task.legs[0].member]].append(path)
-    return paths
+    return [
+        [tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs) for task in team_tasks]
+        for team_tasks in by_team(plan.tasks, len(plan.teams), plan.team_of())
+    ]
 
 
 def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
@@ -276,10 +274,8 @@ class _StageQueue:
 
     def __init__(self, speeds: Mapping[int, float]) -> None:
         self._heaps: dict[float, list[tuple[float, int]]] = {}  # by speed: (time of its work so far, member)
-        for member, speed in speeds.items():
+        for member, speed in sorted(speeds.items()):  # a sorted list is a heap
             self._heaps.setdefault(speed, []).append((0.0, member))
-        for heap in self._heaps.values():
-            heapq.heapify(heap)
         self._order = sorted(self._heaps, reverse=True)
 
     def __len__(self) -> int:

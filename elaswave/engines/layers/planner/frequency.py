@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 
 from elaswave.base.formatting import min_to_max
+from elaswave.base.grouping import grouped
 from elaswave.config import Dvfs, Parallelism
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.timetable import Timetable, plan_timetable, step_time_function
@@ -155,11 +156,11 @@ def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
     """Choose again after some members applied another clock than requested; each round fixes at least one member."""
     if len(applied) != len(plan.mhz) or min(applied) <= 0:
         raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
-    devices = list(plan.request.devices)
-    for member, mhz in enumerate(applied):
-        if devices[member].fixed_mhz or mhz != plan.mhz[member]:
-            devices[member] = replace(devices[member], fixed_mhz=mhz)
-    return _solve(replace(plan.request, devices=tuple(devices)))
+    devices = tuple(
+        replace(device, fixed_mhz=mhz) if device.fixed_mhz or mhz != asked_mhz else device
+        for device, asked_mhz, mhz in zip(plan.request.devices, plan.mhz, applied, strict=True)
+    )
+    return _solve(replace(plan.request, devices=devices))
 
 
 def nominal_step_s(clocks: Clocks, member: int, busy_s: float, step_s: float) -> float:
@@ -219,11 +220,10 @@ def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> lis
     lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s) for device in request.devices]
     if request.step_time_s(lowest) <= goal_s:
         return lowest
-    members_by_saving: dict[tuple[float, int], list[int]] = {}
-    for member, mhz in enumerate(clocks):
-        if lowest[member] < mhz:
-            saving = request.devices[member].load_s * (mhz - lowest[member])
-            members_by_saving.setdefault((saving, mhz), []).append(member)
+    savings = [device.load_s * (clocks[member] - lowest[member]) for member, device in enumerate(request.devices)]
+    members_by_saving = grouped(
+        ((savings[member], mhz), member) for member, mhz in enumerate(clocks) if lowest[member] < mhz
+    )
     accepted = list(clocks)
     trials = 0
     # Members with equal savings are lowered together, and one by one if that makes the step too long.

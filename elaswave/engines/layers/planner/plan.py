@@ -162,7 +162,7 @@ def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int,
     for task in tasks:
         for member in sorted({leg.member for leg in task.legs}):
             ids[member].append(task.micro_batch)
-    return tuple(tuple(member_ids) for member_ids in ids)
+    return tuple(map(tuple, ids))
 
 
 def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
@@ -268,10 +268,15 @@ def fluid_cuts(
 def _bit_reversed(count: int) -> tuple[int, ...]:
     """Return the position of each number below `count` when they are sorted by their reversed binary digits."""
     digits = max(count - 1, 1).bit_length()
-    ranks = [0] * count
-    for position, number in enumerate(sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))):
-        ranks[number] = position
-    return tuple(ranks)
+    return tuple(sorted_positions([int(f"{number:0{digits}b}"[::-1], 2) for number in range(count)]))
+
+
+def sorted_positions(keys: Sequence[int], *, first: int = 0, reverse: bool = False) -> list[int]:
+    """Return the position of each key in sorted order, counted from `first`; equal keys keep their order."""
+    positions = [0] * len(keys)
+    for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse), first):
+        positions[index] = position
+    return positions
 
 
 def fractions(

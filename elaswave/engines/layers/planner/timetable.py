@@ -20,7 +20,17 @@ from elaswave.base.kernels import library
 from elaswave.base.ranges import Ranges
 from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import pass_costs
-from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team, prefix_sums
+from elaswave.engines.layers.planner.plan import (
+    FORWARD,
+    INPUT,
+    PASSES,
+    WEIGHTS,
+    Plan,
+    Task,
+    by_team,
+    prefix_sums,
+    sorted_positions,
+)
 
 # The inner loop of every plan; `elaswave/base/kernels/scheduling.c`, if compiled, does the same in a third of the time.
 # Messages take no time here, on purpose: otherwise gradients of weights would start while those of inputs are still on
@@ -459,8 +469,8 @@ def _interleaved_order(
     for group, first in enumerate(range(0, len(tasks), group_size)):
         legs = [row for task in tasks[first : first + group_size] for row in _members_and_rounds(task, stage_of)]
         rounds = [round_number for _, round_number in legs]
-        forward += _positions(rounds, first=len(forward), reverse=False)
-        backward += _positions(rounds, first=len(backward), reverse=True)
+        forward += sorted_positions(rounds, first=len(forward))
+        backward += sorted_positions(rounds, first=len(backward), reverse=True)
         last_round = max(rounds)
         early.update((position_of[member], group) for member, round_number in legs if round_number < last_round)
     return forward, backward, early
@@ -476,14 +486,6 @@ def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tup
     for previous, leg in pairwise(task.legs):
         round_number += stage_of[leg.member] < stage_of[previous.member]
         yield leg.member, round_number
-
-
-def _positions(keys: Sequence[int], *, first: int, reverse: bool) -> list[int]:
-    """Return the position of each key in sorted order, counted from `first`; equal keys keep their order."""
-    positions = [0] * len(keys)
-    for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse), first):
-        positions[index] = position
-    return positions
 
 
 def _leg_limits(
