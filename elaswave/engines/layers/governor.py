@@ -75,18 +75,22 @@ def device_of(backend: DvfsBackend, location: WorkerLocation) -> int:
 def _core_of(location: WorkerLocation) -> int:
     """Return the core whose clock this worker sets; raise ConfigError unless it can compute on one core of its own."""
     cores = sorted(location.cores)
-    why = ""
     if location.threads > 1:
         why = f"a worker computes with {location.threads} threads, and has one core's clock; set training.threads to 1"
     elif location.local_rank >= len(cores):
         why = f"there are only {len(cores)} cores for worker {location.local_rank + 1} of this node; start fewer"
-    if why:
-        raise ConfigError("dvfs.backend", "cpufreq", f"{why}, or use 'simulated'")
-    return cores[location.local_rank]
+    else:
+        return cores[location.local_rank]
+    raise ConfigError("dvfs.backend", "cpufreq", f"{why}, or use 'simulated'")
 
 
 class Governor:
-    """Sets the clock of one worker's device."""
+    """Sets the clock of one worker's device.
+
+    Attributes:
+        offer: this device's nominal clock, followed by all it can be set to; empty if clocks are left alone. Members
+            exchange these lists in a recovery, so that all choose from the same clocks.
+    """
 
     def __init__(self, config: Config, recorder: Recorder) -> None:
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
@@ -100,8 +104,8 @@ class Governor:
         self._index_in_chosen = 0  # `chosen` belongs to the old plan until the first commit of a new one
         self._epoch = 0
         self._num_requests = 0  # for the present plan
-        self._offer: list[int] = []  # this device's nominal clock, then all that it can be set to
-        self._offers: tuple[AvailableClocks, ...] = ()  # the same of every member
+        self.offer: list[int] = []
+        self._offers: tuple[AvailableClocks, ...] = ()  # the `offer` of every member
         self._cores: Sequence[int] = ()  # the CPU affinity to restore at the end
         self._thread = ThreadPoolExecutor(1, "clocks")
         # gives all members' chosen clocks, and the MHz applied here
@@ -114,19 +118,12 @@ class Governor:
         self._backend = open_backend(self._config.dvfs, [self._device])
         if (backend := self._backend) is not None:
             self._mhz = backend.get(self._device)
-            self._offer = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
+            self.offer = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
         if isinstance(backend, Simulated):
             self._throttle = Throttle(backend.profile, backend.range_mhz(self._device)[-1], self._recorder.clock)
         if self._config.dvfs.backend is DvfsBackend.CPUFREQ:
             self._cores = location.cores
             os.sched_setaffinity(0, {self._device})
-
-    def offer(self) -> list[int]:
-        """Return this device's nominal clock, followed by all it can be set to; empty if clocks are left alone.
-
-        Members exchange these lists in a recovery, so that all choose from the same clocks.
-        """
-        return self._offer
 
     def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
         """Store the `offer` of every member, from which clocks are chosen for the next plan."""

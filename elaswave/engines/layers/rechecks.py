@@ -61,6 +61,7 @@ class LayersRechecks:
 
     Attributes:
         num_compared: the number of micro-batches that were compared before the present step.
+        standings: each member's `standing` in a recovery; `after_recovery` adopts the newest.
     """
 
     def __init__(self, engine: "LayersEngine") -> None:
@@ -70,7 +71,7 @@ class LayersRechecks:
         self.referee = Referee(engine.member)
         self.num_compared = 0
         self._version = NEWCOMER  # counts changes of the referee's decisions, to find who has the newest
-        self._standings: Sequence[Any] = ()  # each member's version and decisions, in a recovery
+        self.standings: Sequence[Any] = ()
         self._last_digest: int | None = None  # the last committed state's digest; None after a recovery
         self._audits_sums = False
 
@@ -99,10 +100,6 @@ class LayersRechecks:
         """
         return [self._version, self.referee.rulings_so_far()]
 
-    def note_standings(self, standings: Sequence[Any]) -> None:
-        """Store each member's [version, decisions] on wrong results; `after_recovery` adopts the newest."""
-        self._standings = standings
-
     def after_recovery(self, digest: int) -> None:
         """Give all members the referee's newest decisions on wrong results; `digest` is the restored state's.
 
@@ -113,13 +110,13 @@ class LayersRechecks:
         if not self.is_on:
             return
         referee = self.referee
-        versions = [version for version, _ in self._standings]
+        versions = [version for version, _ in self.standings]
         newest = max(versions)
         source = versions.index(newest)
         if newest == NEWCOMER:  # all workers are new: the training begins
             referee.begin_training(lambda: digest)
         else:
-            referee.adopt_rulings(self._standings[source][1])
+            referee.adopt_rulings(self.standings[source][1])
         if min(versions) == NEWCOMER != newest:  # new workers join older ones
             world = self._member.world()
             state = states.broadcast(world, referee.state() if world.rank == source else None, source)

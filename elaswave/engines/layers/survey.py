@@ -163,12 +163,11 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
     engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
     engine.governor.set_offers([row["clocks"] for row in rows])
-    engine.rechecks.note_standings([row["checks"] for row in rows])
+    engine.rechecks.standings = [row["checks"] for row in rows]
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
     if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
         choose_denormals(engine.member, Denormals(denormals))
     choose_masks(engine, are_reused=any(row["reuses"] for row in rows))  # a newcomer has read no checkpoint
-    state_digests = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
         offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
         layouts={
@@ -176,7 +175,7 @@ def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[Shard
             for row in rows
             for number, buckets in row["layouts"].items()
         },
-        state_digests=state_digests,
+        state_digests={int(version): total for row in rows for version, total in row["totals"].items()},
         scalars={int(version): values for row in rows for version, values in row["scalars"].items()},
         computed_work=tuple(map(_computed_work_in, rows)),
         damaged=tuple(text for row in rows for text in row["damaged"]),
@@ -269,7 +268,7 @@ def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOf
         "is_intact": engine.state.has_layout
         and engine.state.shards.is_complete(engine.member.step)
         and not engine.stage.gradients.summed_layers,
-        "clocks": engine.governor.offer(),
+        "clocks": engine.governor.offer,
         "checks": engine.rechecks.standing(),
         "scalars": {
             str(offer.version): shards.state(offer.shard, offer.version).scalars

@@ -235,10 +235,8 @@ class Nvml(_HardwareBackend):
 
     def _restore(self) -> None:
         for device in self._locked_mhz:
-            try:
+            with suppress(self._nvml.NVMLError):
                 self._nvml.nvmlDeviceResetGpuLockedClocks(self._handles[device])
-            except self._nvml.NVMLError:
-                continue
         self._locked_mhz.clear()
 
     def _handle(self, device: int) -> Any:

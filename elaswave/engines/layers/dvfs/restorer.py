@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -53,13 +54,11 @@ class Restorer:
 def carry_out(orders: Sequence[Order]) -> None:
     """Restore clocks as the orders say, by writing a file or unlocking GPUs; an order that fails is skipped."""
     for order in orders:
-        try:
+        with suppress(OSError, ValueError, KeyError):
             if "path" in order:
                 Path(order["path"]).write_text(order["text"])
             else:
                 _reset_gpus(order["nvml"])
-        except (OSError, ValueError, KeyError):
-            continue
 
 
 def _reset_gpus(indices: Sequence[int]) -> None:
