@@ -401,12 +401,11 @@ class LayersEngine(Engine):
         view = self.member.entered_view
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
         members_at_risk = at_risk(self.plan.domains, restored.shards.pool.holders) if wanted else ()
-        before = self._at_risk
-        self._at_risk = members_at_risk
-        if members_at_risk and members_at_risk != before and restored.shards.index == 0:
+        if members_at_risk and members_at_risk != self._at_risk and restored.shards.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers for snapshots"
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
+        self._at_risk = members_at_risk
 
     def _recovery_fields(self, restored: Restored) -> RecoveryFields:
         """Return this worker's fields of the recovery event; "keeps" lists the ranks whose snapshots it holds."""

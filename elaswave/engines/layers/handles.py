@@ -386,8 +386,8 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
     layers = model.stage.layers
     table = model.stage.layers.table
     index_of: dict[int, int] = {}
-    for number in range(layers.num_layers):
-        given = dict(layers.listed_parameters(number))
+    for number, module in layers.listed.modules.items():
+        given = dict(module.named_parameters())
         index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
     parameters = [
         (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]

@@ -193,13 +193,9 @@ def _report_speed_change(
     rank = member.entered_view.rank_of(worker_id)
     if rank is None:
         return
-    # Both lists get the worker's figure in the present plan, and then in the new one.
-    counts = []
-    layers = []
-    for plan in (present, new_plan or present):
-        index = plan.index_of(worker_id)
-        counts.append(len(plan.micro_batches[index]))
-        layers.append(len(plan.layers[index]))
+    plans = (present, new_plan or present)
+    counts = [len(plan.micro_batches[plan.index_of(worker_id)]) for plan in plans]
+    layers = [len(plan.layers[plan.index_of(worker_id)]) for plan in plans]
     if slowdown is None:
         speed = "is back to normal speed"
     elif slowdown <= 1:  # it is cleared only after several such reports

@@ -486,11 +486,9 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
     kinds = {"master": weights.dtype}
     remap = Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, tag=WEIGHTS_TAG)
     remap.start().finish()
-    offset = 0
-    for unit in lacking:
-        size = bounds[unit][1] - bounds[unit][0]
-        weights.put(unit, target.tensors["master"][offset : offset + size], origin.version)
-        offset += size
+    sizes = [bounds[unit][1] - bounds[unit][0] for unit in lacking]
+    for unit, values in zip(lacking, target.tensors["master"].split(sizes), strict=True):
+        weights.put(unit, values, origin.version)
     return remap.bytes_received, set_aside
 
 

@@ -179,14 +179,7 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
 @cache
 def stdlib_text() -> bytes:
     """Return the source of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
-    parts = []
-    bytes_left = STDLIB_BYTES_MAX
-    for file in _stdlib_files():
-        parts.append(file.read_bytes()[:bytes_left])
-        bytes_left -= len(parts[-1])
-        if not bytes_left:
-            break
-    return b"".join(parts)
+    return b"".join(file.read_bytes() for file in _stdlib_files())[:STDLIB_BYTES_MAX]
 
 
 def num_samples(num_tokens: int, sequence_length: int) -> int:

@@ -48,8 +48,7 @@ class Layers:
         self._entries = _entries_of(model)
         self.loss_sum = loss or _loss_of(model)
         self.num_layers = len(self._entries)
-        given = [entry.name for entry in self._entries]
-        self.names = tuple(name or str(number) for number, name in enumerate(given))
+        self.names = tuple(entry.name or str(number) for number, entry in enumerate(self._entries))
         if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
             raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
         listed = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, ListedLayer)}
@@ -88,11 +87,6 @@ class Layers:
             for name, first_name in pairs:
                 parameters[name].data.copy_(source[first_name].data)
         return module
-
-    def listed_parameters(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
-        """Return the named parameters of a layer that the script has given as a module; none for a LayerSpec."""
-        module = self.listed.modules.get(number)
-        return iter(()) if module is None else module.named_parameters()
 
     def unlisted_parameters(self) -> list[int]:
         """Return the indices of the parameters whose first use is in a LayerSpec, not in a module of the script."""

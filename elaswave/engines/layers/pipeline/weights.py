@@ -15,6 +15,7 @@ from torch import nn
 
 from elaswave.base.allocation import allocate
 from elaswave.base.device_copies import Wait
+from elaswave.base.grouping import grouped
 from elaswave.engines.layers.pipeline.copies import ALIGNMENT, with_same_hooks
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
 from elaswave.state.numerics.digests import Digests
@@ -223,11 +224,9 @@ class DeviceWeights:
         """Take the device parameters of the layers of a new plan; the next `refresh` fills them all."""
         table = weights.buckets.table
         self._versions = {}
-        self._parameters_by_unit = {}
         self._bounds = table.unit_bounds
-        for parameter, index in (pair for pairs in layers.values() for pair in pairs):
-            span = table.parameters[index]
-            self._parameters_by_unit.setdefault(span.unit, []).append((span.start, parameter))
+        spans = [(table.parameters[index], parameter) for pairs in layers.values() for parameter, index in pairs]
+        self._parameters_by_unit = grouped([(span.unit, (span.start, parameter)) for span, parameter in spans])
 
     def parts(self, unit: int, version: int) -> Parts | None:
         """Return the range and values of each parameter of a unit on the device; None if it has another version."""
