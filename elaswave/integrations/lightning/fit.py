@@ -23,13 +23,13 @@ from elaswave.integrations.interface import launched
 from elaswave.integrations.interface.runtime import Runtime
 from elaswave.integrations.lightning.data import Epoch
 from elaswave.integrations.lightning.hook_checks import BEFORE_UPDATE, hooks_of_script
-from elaswave.integrations.lightning.loaders import SEVERAL_LOADERS, hook_of
+from elaswave.integrations.lightning.loaders import hook_of, only_loader
 from elaswave.integrations.lightning.logs import DirectRows, StepLog, logged_names, run_ids_of, update_role
 from elaswave.integrations.lightning.monitors import steering_metrics
 from elaswave.integrations.lightning.progress import COUNTS_BATCHES_KEY, Progress, convert_steps_to_batches
 from elaswave.integrations.lightning.refusals import refuse_synchronized_statistics
 from elaswave.integrations.lightning.slots import Slots
-from elaswave.integrations.lightning.step_ends import keeping_steps_whole
+from elaswave.integrations.lightning.step_ends import keep_steps_whole
 from elaswave.integrations.lightning.steps import StepLoader
 from elaswave.integrations.lightning.world import SEED_VARIABLE
 from elaswave.integrations.trainer.attributes import in_place_of, replaced
@@ -210,8 +210,8 @@ class Fit:
         module.log = in_place_of(module, "log", step_log.log)
         strategy.slots = Slots(trainer, self._runtime, strategy.workers, step_log, rows)
         progress.rewind = strategy.slots.rewind
-        self._until_teardown.enter_context(strategy.slots.installed())
-        self._until_teardown.enter_context(keeping_steps_whole(trainer))
+        strategy.slots.install(self._until_teardown)
+        keep_steps_whole(trainer, self._until_teardown)
         self._runtime.trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         after = 0 if saved else trainer.global_step
         if not self._reloads:
@@ -231,10 +231,7 @@ class Fit:
         return bool(self._trainer.reload_dataloaders_every_n_epochs)
 
     def _training_loader(self) -> StepLoader:
-        loaders = self._trainer.fit_loop._combined_loader.flattened
-        if len(loaders) != 1:
-            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
-        return loaders[0]
+        return only_loader(self._trainer.fit_loop._combined_loader.flattened)
 
     def _begin_loop(self, loader: StepLoader, **extent: Any) -> None:
         """Begin a loop of the job over the loader's data, and wait for its first step together with the other workers.
@@ -242,7 +239,6 @@ class Fit:
         `extent` has the arguments of `Job.steps` that say where the loop begins and how long it is.
         """
         trainer = self._trainer
-        progress = self._progress
         batches_per_step = self._trainer.accumulate_grad_batches * self._strategy.workers
         steps = self._strategy.job.steps(
             loader.loader, batches_per_step=batches_per_step, limit=loader.epoch.batch_limit, **extent
@@ -252,14 +248,14 @@ class Fit:
         self._runtime.follow_framework(
             replace(kind, reads_gradients=reads_gradients, follows_sanity_check=self._follows_sanity_check),
             loader.epoch.corrections(self._strategy.step_size.changes),
-            after_handover=partial(self._after_handover, progress),
+            after_handover=self._after_handover,
             held=(self._trainer.lightning_module, *trainer.callbacks),
             structure=partial(logged_names, trainer),
             steps_by_closure=True,
             runs_ahead=True,
         )
         self._loader = loader
-        loader.begin(steps, progress)
+        loader.begin(steps, self._progress)
         update_role()
 
     def end_epoch(self) -> None:
@@ -278,9 +274,9 @@ class Fit:
         launched.check_joined(self._strategy.job, "lightning", "Trainer")
         self._loader.end()
 
-    def _after_handover(self, progress: Progress) -> None:
+    def _after_handover(self) -> None:
         """Restore the Trainer's counters and its role in logging, once this worker has got a state within a step."""
-        progress.resume()
+        self._progress.resume()
         update_role()
 
     def _resume(self, saved: dict[str, Any], loader: DataLoader, *, ends_loop: bool = False) -> int | None:

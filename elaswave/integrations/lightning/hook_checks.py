@@ -60,9 +60,9 @@ def is_of_lightning(definition: Any) -> bool:
 def watching_batch(batch: Any) -> Iterator[None]:
     """Report a difference if a part of the batch is replaced or written to in this context."""
     leaves = tree_leaves(batch)
-    before = [*map(_write_mark, leaves)]
+    before = [*map(write_mark, leaves)]
     yield
-    if before != [*map(_write_mark, tree_leaves(batch))]:
+    if before != [*map(write_mark, tree_leaves(batch))]:
         launched.report_difference(NotElastic("a hook", BATCH_START, *CHANGES_BATCH))
 
 
@@ -75,7 +75,7 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
     given = [*chain(module.parameters(), module.buffers())]  # FSDP swaps them in a forward pass
 
     def marks() -> tuple[Any, ...]:
-        return compares_values and digest_of_local(given), *map(_write_mark, chain(given, module.buffers()))
+        return compares_values and digest_of_local(given), *map(write_mark, chain(given, module.buffers()))
 
     before = marks()
     yield
@@ -83,7 +83,7 @@ def watching_module(module: torch.nn.Module, *, compares_values: bool) -> Iterat
         launched.report_difference(NotElastic("a hook", "between two accumulated batches", *CHANGES_MODULE))
 
 
-def _write_mark(value: Any) -> tuple[int, int]:
+def write_mark(value: Any) -> tuple[int, int]:
     """Return a fingerprint that changes when a value is replaced, or a tensor is written to."""
     return id(value), value._version if isinstance(value, torch.Tensor) and not value.is_inference() else 0
 

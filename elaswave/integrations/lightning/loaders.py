@@ -4,6 +4,7 @@ With `reload_dataloaders_every_n_epochs`, a new worker calls `train_dataloader` 
 trained weights. If its last loader then has other data than the others', the job goes on without it.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -39,16 +40,21 @@ SEVERAL_LOADERS = (
 )
 
 
+def only_loader(loaders: Sequence[Any]) -> Any:
+    """Return the script's one training loader; raise NotElastic if it has given several."""
+    if len(loaders) != 1:
+        raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
+    return loaders[0]
+
+
 def hook_of(trainer: Any) -> LoaderHook:
     """Return the hook that makes a rank's training loader."""
     source = trainer.fit_loop._data_source
 
     def make() -> Any:
         given = _request_dataloader(source)
-        loaders = getattr(given, "flattened", None) or tree_leaves(given)
-        if len(loaders) != 1:
-            raise NotElastic("train_dataloader", f"{len(loaders)} loaders", *SEVERAL_LOADERS)
-        return of_present_rank(trainer, loaders[0] if source.is_module() else _for_present_rank(loaders[0]))
+        loader = only_loader(getattr(given, "flattened", None) or tree_leaves(given))
+        return of_present_rank(trainer, loader if source.is_module() else _for_present_rank(loader))
 
     return LoaderHook(make, partial(mark_attributes, *([source.instance] if source.is_module() else [])))
 

@@ -9,8 +9,8 @@ import inspect
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -86,12 +86,12 @@ class TrainerLogs:
         self._strategy = strategy
         self.rows: Any = None  # `DirectRows`, once a Trainer runs
 
-    def installed(self) -> AbstractContextManager[None]:
-        """Take over the Trainer's logging, and return the context in which direct calls of its loggers are kept."""
+    def install(self, until_teardown: ExitStack) -> None:
+        """Take over the Trainer's logging, and keep the rows of direct calls of its loggers until the teardown."""
         trainer = self._strategy.trainer
         trainer._logger_connector.log_metrics = in_place_of(trainer._logger_connector, "log_metrics", self._log_metrics)
         self.rows = self.rows or DirectRows(trainer, self._is_step_unlogged)
-        return self.rows.installed()
+        self.rows.install(until_teardown)
 
     def choose_folders(self) -> None:
         """Give the loggers the same folders on all workers."""
@@ -148,13 +148,10 @@ class DirectRows:
         self._earlier = deque[Row]()  # the rows that `end_batches` has set aside
         self._is_awaited = False
 
-    @contextmanager
-    def installed(self) -> Iterator[None]:
-        """Route each logger's `log_metrics` through `_log` in this context."""
-        with ExitStack() as stack:
-            for logger in self._trainer.loggers:
-                stack.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
-            yield
+    def install(self, until_teardown: ExitStack) -> None:
+        """Route each logger's `log_metrics` through `_log` until the teardown."""
+        for logger in self._trainer.loggers:
+            until_teardown.enter_context(replaced(logger, log_metrics=partial(self._log, logger, logger.log_metrics)))
 
     def awaited(self) -> AbstractContextManager[None]:
         """Keep no copy of rows in this context: the next main worker waits for them, and logs them if it must."""

@@ -11,8 +11,8 @@ import copy
 import inspect
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -74,16 +74,15 @@ class Monitors:
     def load(self, state: Mapping[str, Any]) -> None:
         self.values, self._states = copy.deepcopy(state.get(KEY, [{}, {}]))
 
-    @contextmanager
-    def installed(self, trainer: Any) -> Iterator[None]:
-        """Make the Trainer's `EarlyStopping` and `ModelCheckpoint` callbacks decide for all ranks in this context."""
-        with ExitStack() as stack:
-            for callback in trainer.callbacks:
-                if isinstance(callback, callbacks.EarlyStopping):
-                    stack.enter_context(replaced(callback, _evaluate_stopping_criteria=partial(self._stops, callback)))
-                elif isinstance(callback, callbacks.ModelCheckpoint):
-                    stack.enter_context(replaced(callback, check_monitor_top_k=partial(self._saves, callback)))
-            yield
+    def install(self, trainer: Any, until_teardown: ExitStack) -> None:
+        """Make the Trainer's `EarlyStopping` and `ModelCheckpoint` decide for all ranks until the teardown."""
+        for callback in trainer.callbacks:
+            if isinstance(callback, callbacks.EarlyStopping):
+                until_teardown.enter_context(
+                    replaced(callback, _evaluate_stopping_criteria=partial(self._stops, callback))
+                )
+            elif isinstance(callback, callbacks.ModelCheckpoint):
+                until_teardown.enter_context(replaced(callback, check_monitor_top_k=partial(self._saves, callback)))
 
     def _values_of_others(self, callback: Any, current: torch.Tensor) -> list[float]:
         """Return the other ranks' values of a callback's metric; empty as long as all ranks have had the same."""

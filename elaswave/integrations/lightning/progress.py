@@ -87,8 +87,7 @@ class Progress:
         epochs = self._trainer.fit_loop.epoch_progress
         done = self._pending_loop_state["epoch_progress"]["current"]["processed"]
         for counters in (epochs.total, epochs.current):
-            for stage in ("ready", "started", "processed", "completed"):
-                setattr(counters, stage, done)
+            counters.ready = counters.started = counters.processed = counters.completed = done
         if "checkpoint" in state:
             self._restore_checkpoint(state["checkpoint"])
         for callback, saved in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state

@@ -8,8 +8,8 @@ That holds for the sanity check, for `validate` and `test` before and after `fit
 `torch.no_grad()`, as with gloo.
 """
 
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Mapping
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any
 
@@ -41,15 +41,12 @@ class ValidationByRanks:
         validation = self.validation
         return validation if validation is not None and validation.is_running else None
 
-    @contextmanager
-    def installed(self, trainer: Any) -> Iterator[None]:
-        """Make the Trainer validate and test for each rank in this context, and its callbacks decide for all."""
-        with ExitStack() as stack:
-            for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
-                # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.
-                stack.enter_context(replaced(loop, run=partial(self._run, loop), inference_mode=False))
-            stack.enter_context(self.monitors.installed(trainer))
-            yield
+    def install(self, trainer: Any, until_teardown: ExitStack) -> None:
+        """Make the Trainer validate and test for each rank until the teardown, and its callbacks decide for all."""
+        for loop in (trainer.fit_loop.epoch_loop.val_loop, trainer.validate_loop, trainer.test_loop):
+            # Lightning leaves out the inference mode with gloo and with FSDP, and scripts rely on that.
+            until_teardown.enter_context(replaced(loop, run=partial(self._run, loop), inference_mode=False))
+        self.monitors.install(trainer, until_teardown)
 
     @torch.no_grad()
     def _run(self, loop: Any) -> list[dict[str, Any]]:

@@ -91,15 +91,13 @@ class Slots:
         self._has_zeroed = False  # Lightning has counted a call of `zero_grad` in this pass
         self._phase = ExitStack()  # the contexts of a slot's transfer, or of its hooks before or behind the closure
 
-    @contextmanager
-    def installed(self) -> Iterator[None]:
-        """Let the iterations of the Trainer's loop compute whole slots in this context."""
+    def install(self, until_teardown: ExitStack) -> None:
+        """Let the iterations of the Trainer's loop compute whole slots until the teardown."""
         loop = self._epoch_loop
-        with (
-            replaced(loop, advance=partial(self._advance, loop.advance)),
-            replaced(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot)),
-        ):
-            yield
+        until_teardown.enter_context(replaced(loop, advance=partial(self._advance, loop.advance)))
+        until_teardown.enter_context(
+            replaced(loop.automatic_optimization, _make_closure=partial(self._closure_of_slot))
+        )
 
     def _advance(self, plain_advance: Callable[[Any], None], fetcher: Any) -> None:
         """Run an iteration of the loop. A stop waits for the step's end, as the others need this worker's batches."""

@@ -11,8 +11,8 @@ Both get a warning, and so does `should_stop` between two batches.
 """
 
 import math
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -29,23 +29,19 @@ VALIDATES_LATER = (
 )
 
 
-@contextmanager
-def keeping_steps_whole(trainer: Any) -> Iterator[None]:
-    """Let validations, and the callbacks that save or stop, come only between steps in this context."""
+def keep_steps_whole(trainer: Any, until_teardown: ExitStack) -> None:
+    """Let validations, and the callbacks that save or stop, come only between steps until the teardown."""
     loop = trainer.fit_loop.epoch_loop
     if trainer.accumulate_grad_batches == 1:
-        yield
         return
     for owner, name in hooks_of_script(trainer, BATCH_END):
         if isinstance(owner, DECIDING_CALLBACKS):
             world.tell(ONCE_A_STEP.format(f"{type(owner).__name__}.{name}"))
-    with ExitStack() as stack:
-        for callback in trainer.callbacks:
-            if isinstance(callback, DECIDING_CALLBACKS):
-                hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
-                stack.enter_context(replaced(callback, on_train_batch_end=hook))
-        stack.enter_context(replaced(loop, _should_check_val_fx=partial(_should_validate, loop)))
-        yield
+    for callback in trainer.callbacks:
+        if isinstance(callback, DECIDING_CALLBACKS):
+            hook = partial(_call_at_step_end, loop, callback.on_train_batch_end)
+            until_teardown.enter_context(replaced(callback, on_train_batch_end=hook))
+    until_teardown.enter_context(replaced(loop, _should_check_val_fx=partial(_should_validate, loop)))
 
 
 def _call_at_step_end(loop: Any, hook: Callable[..., None], *args: Any, **more: Any) -> None:

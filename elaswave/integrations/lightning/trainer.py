@@ -159,7 +159,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
         """Take over the Trainer's data preparation and logging; for `fit`, also check its options and join the job."""
         super().setup_environment()
         self.__limits.enter_context(replaced(self.trainer._data_connector, prepare_data=partial(self.__prepare_data)))
-        self.__limits.enter_context(self.__logs.installed())
+        self.__logs.install(self.__limits)
         if self.trainer.state.fn == TrainerFn.PREDICTING:
             self.__divide_prediction()
         if not self.__is_fitting:
@@ -247,7 +247,7 @@ class TrainerStrategy(InWorld, of_trainer.DDPStrategy):
             position = next((state.get("position") or {} for state in states if "workers" in state), None)
             self.__fit.resume_loading(position, has_ranks=self.__evaluates_by_ranks)
         if self.__evaluates_by_ranks:
-            self.__limits.enter_context(self.by_ranks.installed(trainer))
+            self.by_ranks.install(trainer, self.__limits)
         elif not launched.unedited_script:
             self.__limits.enter_context(evaluating_for_all(trainer, self.workers))
         offer_module(self.lightning_module, replaces_model=False)  # as `trainer.model`

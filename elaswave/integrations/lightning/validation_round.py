@@ -28,7 +28,7 @@ from elaswave.errors import LaunchError
 from elaswave.integrations.interface.evaluation.rounds import BeforeWork, Rounds
 from elaswave.integrations.interface.launched import role, world
 from elaswave.integrations.interface.world import ImitatedRank
-from elaswave.integrations.lightning.hook_checks import is_of_lightning
+from elaswave.integrations.lightning.hook_checks import is_of_lightning, write_mark
 from elaswave.integrations.lightning.logs import update_role
 from elaswave.integrations.lightning.package import _set_sampler_epoch
 from elaswave.integrations.lightning.validation import is_divided, loader_of_rank
@@ -145,7 +145,8 @@ class Validation:
         """Run the validation as a rank, and return the fields of its `RankResult`."""
         self._begin(rank)
         metrics = dict(self._trainer._logger_connector._callback_metrics)
-        buffers = {name: (buffer, _version_of(buffer)) for name, buffer in self.module.named_buffers()}
+        # The buffers are held, so that no new one gets the id of an old one.
+        buffers = {name: (buffer, write_mark(buffer)) for name, buffer in self.module.named_buffers()}
         logged = self.last_logged = self._run(rank)
         numbers = {
             name: float(value)
@@ -157,7 +158,7 @@ class Validation:
         changed = {
             name: buffer.clone()
             for name, buffer in self.module.named_buffers()
-            if name in buffers and (buffers[name][0] is not buffer or buffers[name][1] != _version_of(buffer))
+            if name in buffers and buffers[name][1] != write_mark(buffer)
         }
         return [*RankResult(numbers, [*logged], changed)]
 
@@ -234,10 +235,6 @@ class Validation:
 
 def _skip() -> None:
     """Do nothing, in place of a method of the loop that runs only once, around the round."""
-
-
-def _version_of(tensor: torch.Tensor) -> int:
-    return 0 if tensor.is_inference() else tensor._version
 
 
 def _samples_of_weights(module: nn.Module) -> list[tuple[nn.Parameter, torch.Tensor]]:
