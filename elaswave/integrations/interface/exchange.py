@@ -19,7 +19,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +71,9 @@ def launched_rank() -> int:
 
 
 def wait_for_rank(job: Job | None, until: Callable[[], bool] = lambda: False) -> None:
-    """Block a standby until it replaces a worker, or until `until` returns true."""
+    """Block a standby until it replaces a worker, or until `until` returns true. Other workers don't wait."""
+    if not arrival.is_spare():
+        return
     if job is None:
         wait_for_local_rank(until)
     else:

@@ -16,7 +16,7 @@ from elaswave.script.data.order import length_of
 from elaswave.script.data.own_iteration import has_own_iteration, without_own_iteration
 from elaswave.script.data.rank_data import RankData
 from elaswave.script.data.rank_loaders import compared
-from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
+from elaswave.state.rng import GLOBAL_GENERATORS, SavedStates, restoring
 
 __all__ = [
     "LoaderHook",
@@ -40,19 +40,18 @@ class LoaderHook:
     def __init__(self, make: Callable[[], Any], mark: Callable[[], Callable[[], None]] = lambda: lambda: None) -> None:
         self._make = make
         self._mark = mark
-        self._random_states = [*map(state_of, GLOBAL_GENERATORS)]
+        self._random_states = SavedStates(GLOBAL_GENERATORS)
 
     def call_of_framework(self, call: Callable[[], Any]) -> Any:
         """Run the framework's own `call` of the function, and let later calls draw the same random numbers."""
-        self._random_states = [*map(state_of, GLOBAL_GENERATORS)]
+        self._random_states = SavedStates(GLOBAL_GENERATORS)
         return call()
 
     @contextmanager
     def drawing_again(self) -> Iterator[None]:
         """Give the global random generators the states of the framework's call in this context."""
         with restoring(GLOBAL_GENERATORS):
-            for generator, state in zip(GLOBAL_GENERATORS, self._random_states, strict=True):
-                set_state(generator, state)
+            self._random_states.restore()
             yield
 
     def for_script(self) -> Any:

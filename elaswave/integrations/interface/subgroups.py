@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface import exchange
 from elaswave.integrations.interface.role import Role
-from elaswave.launch.worker import arrival
 
 if TYPE_CHECKING:
     from elaswave.integrations.interface.world import World
@@ -45,8 +44,7 @@ class Subgroups:
         self._groups.add(tuple(ranks))
         if self._world.loop is not None or self._world.interim_membership is not None:
             return self._world.rank in ranks
-        if arrival.is_spare():
-            exchange.wait_for_rank(self._role.job)
+        exchange.wait_for_rank(self._role.job)
         return exchange.launched_rank() in ranks  # a replacement of rank 0 isn't the main worker yet
 
     @property

@@ -195,8 +195,7 @@ class World:
         """
         if not self.divides_early_work:
             return None
-        if arrival.is_spare():
-            exchange.wait_for_rank(self._role.job, until=lambda: not waits and has_begun(arrival.first_folder()))
+        exchange.wait_for_rank(self._role.job, until=lambda: not waits and has_begun(arrival.first_folder()))
         self.begin_batch()
         self._before.begin_share()
         return 0 if successor.is_successor() else exchange.launched_rank()
@@ -361,7 +360,7 @@ class World:
         self.collectives.knows_rank = True
         self.collectives.has_all_batches = False
         # The script may store its rank.
-        if arrival.is_spare() and self.loop is None and self.interim_membership is None:
+        if self.loop is None and self.interim_membership is None:
             exchange.wait_for_rank(self._role.job)
         return self._own_rank(is_main=self._role.claim_main_task())
 
@@ -460,7 +459,7 @@ class World:
     def claim_last_task(self) -> bool:
         """Return whether this worker is to do the last rank's work. The main worker does it if a rank is missing."""
         place = self.place
-        if place is Place.ALONE or (place is Place.OUTSIDE and self._num_ranks_present != self.job_size):
+        if place is Place.ALONE or (place is Place.OUTSIDE and not self.is_complete):
             return self._role.claim_main_task()
         is_last = self.claim_rank() == self.job_size - 1
         if not self.is_with_others:
@@ -480,20 +479,15 @@ class World:
     @property
     def has_all_ranks(self) -> bool:
         """Whether this is a place outside of batches to which a worker comes for every rank."""
-        return self.place is Place.OUTSIDE and self._num_ranks_present == self.job_size
+        return self.place is Place.OUTSIDE and self.is_complete
 
     @property
     def is_complete(self) -> bool:
-        """Whether the job has as many workers as ranks."""
-        return self._num_ranks_present == self.job_size
-
-    @property
-    def _num_ranks_present(self) -> int:
-        """The number of ranks that reach this place outside of batches, including those that are being replaced."""
+        """Whether each rank has a worker, or is being replaced."""
         if (loop := self.loop) is not None:
-            return self.job_size if loop.ranks.are_several else len(loop.workers.ids)
+            return loop.ranks.are_several or len(loop.workers.ids) == self.job_size
         membership = self.interim_membership
-        return arrival.launched_workers() if membership is None else len(membership.worker_ids)
+        return (arrival.launched_workers() if membership is None else len(membership.worker_ids)) == self.job_size
 
     # -- collectives -------------------------------------------------------------------------------------------
 

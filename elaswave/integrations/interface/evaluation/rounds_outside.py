@@ -92,8 +92,8 @@ class OutsideRanks:
         if not arrival.has_one_node():
             world.tell(ALONE.format(why=NO_LINKS))
             return False
-        if arrival.is_spare():  # until the training begins, a standby may have to take a failed worker's rank
-            exchange.wait_for_rank(role.job, until=lambda: has_begun(folder))
+        # Until the training begins, a standby may have to take a failed worker's rank.
+        exchange.wait_for_rank(role.job, until=lambda: has_begun(folder))
         self.rank = exchange.launched_rank()
         if model is not None:
             with torch.inference_mode():  # an earlier evaluation may have made its buffers

@@ -21,6 +21,7 @@ from gc import get_referents
 from types import CodeType, FrameType, GeneratorType, MethodWrapperType
 from typing import Any
 
+from elaswave.base.grouping import grouped
 from elaswave.base.heap import live_instances, with_subclasses
 from elaswave.errors import ConfigError, NotElastic
 from elaswave.integrations.interface.loops.generator_loops import why_it_counts
@@ -206,11 +207,8 @@ def _links_among(candidates: list[Any], askers: Askers) -> Links:
 def _route_among(candidates: list[Any], askers: Askers) -> list[Any]:
     """Return the asking generators, the innermost first, each followed by the C iterators that wrap it."""
     generators = {id(thing.gi_frame): thing for thing in candidates if _is_asking(askers, thing)}
-    wrappers = dict[int, list[Any]]()  # by the id of their source
-    for thing in candidates:
-        if type(thing) is not GeneratorType:
-            for source_id in {*map(id, _sources_of(thing))}:
-                wrappers.setdefault(source_id, []).append(thing)
+    natives = [thing for thing in candidates if type(thing) is not GeneratorType]
+    wrappers = grouped([(source_id, thing) for thing in natives for source_id in {*map(id, _sources_of(thing))}])
     route = list[Any]()
     for frame_id in askers.generator_ids:
         pending = [generators[frame_id]]

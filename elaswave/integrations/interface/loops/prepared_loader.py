@@ -29,7 +29,6 @@ from elaswave.integrations.interface.loops.script_loop import formats_result, ta
 from elaswave.integrations.interface.loops.shares import Share, ShareOf, Stage
 from elaswave.integrations.interface.places import Place
 from elaswave.job import loop_of
-from elaswave.launch.worker import arrival
 from elaswave.script.data.batch_size import batch_size_of
 from elaswave.script.variables.objects import frames_above, is_of_script
 
@@ -164,7 +163,7 @@ class Loader:
     def wait_for_data_rank(self) -> int:
         """Return the `data_rank`, also before the training, where a standby waits until it has one."""
         job = self._training.job
-        if not job._has_begun and arrival.is_spare():
+        if not job._has_begun:
             exchange.wait_for_rank(job)
         rank = world.rank if job._has_begun else exchange.launched_rank()
         return rank % launched.initial_workers() // self._training.group_size

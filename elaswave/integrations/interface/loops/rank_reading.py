@@ -1,7 +1,7 @@
 """Decides whether the training data of Accelerate or Fabric sees its rank, and which loader the job then reads."""
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any
 
 from torch import nn
@@ -25,7 +25,6 @@ class RankReading:
     def __init__(self, job: Job, models: Sequence[nn.Module]) -> None:
         self._job = job
         self._models = models
-        self._is_by_rank: bool | None = None
         self.as_iterated: Callable[[DataLoader], DataLoader] = lambda loader: loader
         self.loader_of_job: Callable[[DataLoader], DataLoader] = lambda loader: loader
         self._remembered = lru_cache(REMEMBERED_MAX)(self._apply_rule)
@@ -33,17 +32,17 @@ class RankReading:
     def _apply_rule(self, loader: DataLoader) -> DataLoader:
         return self.loader_of_job(self.as_iterated(loader))
 
-    @property
+    @cached_property
     def is_by_rank(self) -> bool:
         """Whether the data sees its rank; see `LoopKind.loads_by_rank`."""
-        if self._is_by_rank is None:
-            self.resume(None)
-        return bool(self._is_by_rank)
+        return self._may_be_by_rank(None)
 
     def resume(self, position: Mapping[str, Any] | None) -> None:
         """Decide whether the data sees its rank: as in the run that saved `position`, or as in a new run for None."""
-        is_unedited = bool(launched.unedited_script)
-        self._is_by_rank = is_unedited and Runtime(self._job).may_load_by_rank(position, self._models)
+        self.is_by_rank = self._may_be_by_rank(position)
+
+    def _may_be_by_rank(self, position: Mapping[str, Any] | None) -> bool:
+        return bool(launched.unedited_script) and Runtime(self._job).may_load_by_rank(position, self._models)
 
     def for_job(self, loader: DataLoader) -> DataLoader:
         """Return the loader that the job reads in place of the script's."""

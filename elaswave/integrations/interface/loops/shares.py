@@ -121,8 +121,7 @@ def _begin_before_training(training: BatchwiseTraining) -> None:
 
     A standby first waits until it has a rank.
     """
-    if arrival.is_spare():  # the script's sums are those of its rank, and no other worker copies them
-        exchange.wait_for_rank(training.job)
+    exchange.wait_for_rank(training.job)  # the script's sums are those of its rank, and no other worker copies them
     for number, module in enumerate(training.modules):
         if module not in _evaluated_early:
             _evaluated_early.add(module)
