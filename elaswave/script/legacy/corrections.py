@@ -100,29 +100,27 @@ class Corrections:
         if that run would have continued in the same way.
         """
         revision = revision_of(saved)
-        changes = [*(self.changes if revision < DATA else ()), *(self.world_changes if revision < WORLD else ())]
-        if has_zero and revision < ZERO:
-            changes.append(ZERO_CHANGES)
-        if revision < SET_EPOCH:
-            changes += _changes_of_set_epoch(kind)
-        has_other_batches = (revision < EVALUATIONS and self.evaluates) or (
-            revision < COLLECTIVES and self.divides_more
-        )
-        if has_other_batches and kind.world_size > 1:
-            changes.append(EVALUATES_BY_RANKS)
-        elif revision < VALIDATIONS and self.validates and kind.world_size > 1:
-            changes.append(VALIDATES_BY_RANKS)
-        if revision < RANKS:
-            changes += self.rank_changes
-        if revision < OWN_LOADERS:
-            changes += self.loader_changes
-        if revision < PARALLEL_MODE and self.has_told_mode:
-            changes.append(TELLS_MODE)
-        if revision < PROCESS_GROUP and kind.streams_of_ranks:
-            changes.append(READS_OWN_SHARDS)
+        by_revision = {
+            DATA: self.changes,
+            WORLD: self.world_changes,
+            ZERO: [ZERO_CHANGES] if has_zero else (),
+            SET_EPOCH: _changes_of_set_epoch(kind) if revision < SET_EPOCH else (),  # it looks into the data set
+            VALIDATIONS: self._changes_of_evaluations(revision) if kind.world_size > 1 else (),
+            RANKS: self.rank_changes,
+            OWN_LOADERS: self.loader_changes,
+            PARALLEL_MODE: [TELLS_MODE] if self.has_told_mode else (),
+            PROCESS_GROUP: [READS_OWN_SHARDS] if kind.streams_of_ranks else (),
+        }
+        changes = [text for since, texts in by_revision.items() if revision < since for text in texts]
         if not changes:
             return ""
         return f"the checkpoint is of an earlier release; from here on, as under torchrun, {'; '.join(changes)}"
+
+    def _changes_of_evaluations(self, revision: int) -> list[str]:
+        """Return what changes in the evaluations of several ranks, for a run of a revision before `VALIDATIONS`."""
+        if (revision < EVALUATIONS and self.evaluates) or (revision < COLLECTIVES and self.divides_more):
+            return [EVALUATES_BY_RANKS]
+        return [VALIDATES_BY_RANKS] if self.validates else []
 
 
 def had_imitated_collectives(saved: Mapping[str, Any], *, has_real_ranks: bool) -> bool:

@@ -10,6 +10,7 @@ import re
 import sys
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -101,10 +102,7 @@ def _present_or_new(roots: Roots, path: str, kind: Sequence[Any], *, is_renewed:
 
 def _named(module: str, name: str) -> Any:
     """Return a class or function by its name, from a module that is imported already."""
-    thing: Any = sys.modules[module]
-    for part in name.split("."):
-        thing = getattr(thing, part)
-    return thing
+    return attrgetter(name)(sys.modules[module])
 
 
 def _new(kind: str, *body: Any) -> Any:
