@@ -13,11 +13,13 @@ import ast
 import io
 import os
 from collections import ChainMap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from types import FrameType, FunctionType
 from typing import Any
 
+from elaswave.base.user_code import behind_relays
+from elaswave.script.assigned import assigned
 from elaswave.script.uses.callees import UNKNOWN, Callee, Effect, callee_of, effect_of, object_of
 from elaswave.script.uses.scopes import NESTED, Scope, scope_of
 
@@ -59,9 +61,7 @@ def first_escape(frame: FrameType, *, num_outputs: int, is_monitored: IsMonitore
 
 def _follow_upwards(frame: FrameType, num_outputs: int, is_monitored: IsMonitored) -> None:
     """Raise Escape if the result of a frame's running call escapes there, or in the callers that it reaches."""
-    outer = frame
-    while outer.f_code.co_name in INLINE_FRAMES and outer.f_back is not None:
-        outer = outer.f_back
+    outer = behind_relays(frame, lambda inner: inner.f_code.co_name in INLINE_FRAMES)
     scope = scope_of(outer.f_code)
     if scope is None or (source := scope.running_call(frame)) is None:
         raise Escape(frame.f_code.co_filename, frame.f_lineno)
@@ -138,13 +138,9 @@ class Flow:
         if not is_shown:
             raise Escape(self._scope.path, self._line)
 
-    @contextmanager
-    def _depending(self, is_tainted: bool) -> Iterator[None]:
+    def _depending(self, is_tainted: bool) -> AbstractContextManager[None]:
         """Treat the code in this context as running under a tainted condition, if `is_tainted`."""
-        before = self._is_conditional
-        self._is_conditional |= is_tainted
-        yield
-        self._is_conditional = before
+        return assigned(self, _is_conditional=self._is_conditional or is_tainted)
 
     # -- statements --------------------------------------------------------------------------------------------
 

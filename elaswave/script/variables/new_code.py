@@ -6,10 +6,12 @@ instruction is reported once, and costs nothing afterwards.
 
 import atexit
 import sys
+from dataclasses import dataclass
 from types import CodeType
 from typing import Any
 
 from elaswave.base.patches import Patch
+from elaswave.base.user_code import stack_from
 from elaswave.script.variables import objects
 
 NEW_CODE = Patch(
@@ -27,10 +29,10 @@ TOOL_IDS = (4, 3)  # the ids of `sys.monitoring` that Python reserves for no kin
 _monitoring: Any = getattr(sys, "monitoring", None)
 
 
+@dataclass(eq=False)
 class _Counter:
-    def __init__(self) -> None:
-        self.num_instructions = 0
-        self._tool: int | None = None
+    num_instructions: int = 0
+    _tool: int | None = None
 
     def start(self) -> None:
         """Register with `sys.monitoring` to see each function's first call; do nothing without it or a free tool id."""
@@ -72,8 +74,7 @@ def start_counting() -> None:
     """Start to count the script's instructions that run for the first time, also in its running functions."""
     NEW_CODE.check()
     _counter.start()
-    frame = sys._getframe(1)
-    while (frame := frame.f_back) is not None:
+    for frame in stack_from(sys._getframe(1).f_back):
         module = frame.f_globals.get("__name__")
         if type(module) is str and objects.is_of_script(module):
             _counter.watch(frame.f_code)

@@ -71,18 +71,14 @@ class OwnValues:
         The first loop also takes the baseline; what never changes after that is never captured.
         """
         self._watch.kept = self._kept_ids()
-        self._make_baseline()
+        if not self._watch.has_baseline:
+            self._scan()
+            self._scan()  # prepares the quick comparisons, which would else delay the first step
 
     def renew_baseline(self) -> None:
         """Keep the changes so far for the next capture, and let the next `begin` take another baseline."""
         self._scan()
         self._watch = Watch()
-
-    def _make_baseline(self) -> None:
-        """Take the first scan of the variables, against which changes are found, unless it has been taken."""
-        if not self._watch.has_baseline:
-            self._scan()
-            self._scan()  # prepares the quick comparisons, which would else delay the first step
 
     def _scan(self, *, is_limited: bool = True) -> None:
         self._outbox.take(self._watch.scan(self._roots(), is_limited=is_limited))
@@ -132,8 +128,7 @@ class OwnValues:
 
         Without `paths`, the values become the committed ones, and captures that were made before are void.
         """
-        self._watch.kept = self._kept_ids()
-        self._make_baseline()
+        self.begin()
         self._scan(is_limited=False)
         failed = Restoration(self._roots(), self._watch, device).run(values, values.paths if paths is None else paths)
         self._scan(is_limited=False)
@@ -145,9 +140,7 @@ class OwnValues:
         """Make the encoded values the committed ones, so that the next capture has only what differs here from them."""
         capture = self._outbox.capture()
         finish_reads(capture.pending_reads())
-        present = RankValues()
-        present.apply(self.committed.encode())
-        present.apply(capture.encode())
+        present = values_of(self.committed.encode(), capture.encode())
         self._outbox.confirm(capture)
         self.committed.apply(data)
         for path in present.differing(self.committed, present.paths):

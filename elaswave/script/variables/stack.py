@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from elaswave.base.heap import live_instances
 from elaswave.base.patches import Patch
+from elaswave.base.user_code import stack_from
 from elaswave.script.variables.counters import is_counter, rest_of
 from elaswave.script.variables.iterators import is_iterator_type
 from elaswave.script.variables.objects import is_of_product
@@ -96,8 +97,7 @@ def read_stacks() -> Stacks | None:
     LOOP_INSPECTION.check()
     stacks = Stacks([], [], [])
     main = vars(sys.modules["__main__"])
-    callee = sys._getframe()
-    while (frame := callee.f_back) is not None:
+    for callee, frame in itertools.pairwise(stack_from(sys._getframe())):
         if not is_of_product(frame.f_globals.get("__name__")):
             if (operands := operands_of(frame, callee)) is None:
                 return None
@@ -106,7 +106,6 @@ def read_stacks() -> Stacks | None:
                 _add_operand(value, stacks, DEPTH_MAX)
         if frame.f_globals is main and not frame.f_code.co_flags & inspect.CO_OPTIMIZED:
             break  # what lies above has started the script
-        callee = frame
     return stacks
 
 

@@ -24,6 +24,7 @@ from elaswave.script.variables.capture.records import (
     texts_of,
 )
 from elaswave.script.variables.library_objects import Outline
+from elaswave.script.variables.objects import length_of
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng
 from elaswave.state.states import is_immutable
@@ -342,7 +343,7 @@ class Members(Node):
         if self.is_given_up:
             return
         is_due = scan.number % (1 + len(self.members) // MEMBERS_PER_SCAN) == 0 or not scan.is_limited
-        if _length_of(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
+        if length_of(thing) != len(self.members) or (is_due and not self.members.issuperset(thing)):
             self.is_lasting = True
             self._report(thing, scan)
 
@@ -354,7 +355,7 @@ class Members(Node):
 
         A set that is too large or holds objects isn't copied.
         """
-        if _length_of(thing) > MEMBERS_MAX:
+        if length_of(thing) > MEMBERS_MAX:
             self.members = set()
             self.is_lasting |= self.has_outlasted_step(scan)
             (self.give_up if self.is_lasting else self.leave_out)(scan)
@@ -372,8 +373,3 @@ class Members(Node):
         head = json.dumps(["set", *name_of_class(self.kind), None])
         entries = dict(enumerate(texts_of(added), len(known)))
         self.report(scan, Change(self.address, self.is_lasting, head, len(members), entries))
-
-
-def _length_of(members: Any) -> int:
-    """Return the length of a set or frozenset, without running code of a derived class."""
-    return set.__len__(members) if issubclass(type(members), set) else frozenset.__len__(members)

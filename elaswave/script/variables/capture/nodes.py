@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
@@ -13,13 +14,11 @@ LASTING_SCANS = 8  # an object that is older has outlasted a step
 MISSING: Any = object()
 
 
+@dataclass(slots=True, eq=False)
 class Work:
     """What a new object has cost with all its parts, in entries of a list."""
 
-    __slots__ = ("amount",)
-
-    def __init__(self) -> None:
-        self.amount = 0
+    amount: int = 0
 
 
 class NewPart(NamedTuple):

@@ -81,6 +81,7 @@ def data_of(tensor: torch.Tensor) -> bytes:
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes)
 
 
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Staged:
     """The bytes of a tensor on a device, which a read brings to the host.
 
@@ -89,14 +90,11 @@ class Staged:
         is_optional: `earlier` is the tensor's value at the baseline, which needs no record.
     """
 
-    __slots__ = ("__weakref__", "data", "earlier", "is_optional", "is_wanted", "size")
-
-    def __init__(self, size: int, earlier: "Staged | None" = None, *, is_optional: bool = False) -> None:
-        self.size = size
-        self.data: bytes | None = None
-        self.earlier = earlier
-        self.is_optional = is_optional
-        self.is_wanted = True
+    size: int
+    earlier: "Staged | None" = None
+    is_optional: bool = False
+    is_wanted: bool = True
+    data: bytes | None = None
 
     @property
     def is_different(self) -> bool:
@@ -184,20 +182,14 @@ def _framed(skeleton: Any, blocks: Iterable[bytes]) -> bytes:
     return b"".join([len(text).to_bytes(4), text, *blocks])
 
 
+@dataclass(eq=False)
 class Capture:
     """What has changed since the last commit; later changes by the script don't alter it."""
 
-    def __init__(
-        self,
-        changes: Mapping[str, Change | None],
-        left_out: Collection[str],
-        copies: Sequence[DeviceCopy],
-        commits: int,
-    ) -> None:
-        self.commits = commits  # how many there were before it
-        self.changes = changes  # None: the path has no value any more
-        self.left_out = left_out
-        self._copies = copies
+    changes: Mapping[str, Change | None]  # None: the path has no value any more
+    left_out: Collection[str]
+    copies: Sequence[DeviceCopy]
+    commits: int  # how many there were before it
 
     @property
     def paths(self) -> Collection[str]:
@@ -209,7 +201,7 @@ class Capture:
 
     def pending_reads(self) -> list[PendingRead]:
         """Return the blocks on devices that must reach the host before `encode`, each with its receiving function."""
-        return [(copy.block, copy.receive) for copy in self._copies if copy.block is not None]
+        return [(copy.block, copy.receive) for copy in self.copies if copy.block is not None]
 
     def encode(self) -> bytes:
         """Return the capture as a message for `RankValues.apply`. The pending reads must be finished."""

@@ -29,7 +29,7 @@ Address = tuple[Any, ...]  # a root, then names, positions, and tuples with the 
 
 
 class NotRestorableError(Exception):
-    pass
+    """This process can't make the value of a record."""
 
 
 class Restoration:
