@@ -68,6 +68,20 @@ def generator(size=1000):
     yield from ((torch.tensor([float(number)]), number) for number in range(size))
 
 
+class OwnIterator(IterableDataset):
+    def __iter__(self):
+        self.source = generator(30)
+        return self
+
+    def __next__(self):
+        return next(self.source)
+
+
+def test_a_stream_that_is_its_own_iterator_starts_again_only_at_its_end():
+    data = as_indexed_dataset(OwnIterator(), 1)
+    assert [data.batch([index])[1].item() for index in range(40)] == [*range(30), *range(10)]
+
+
 class Lines(IterableDataset):
     """Opens its source once, so that a second iteration goes on behind the first."""
 

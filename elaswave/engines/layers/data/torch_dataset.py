@@ -12,6 +12,7 @@ import hashlib
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import torch
@@ -226,13 +227,10 @@ class StreamDataset(CollatedDataset):
         self._kept.clear()
         self._stream = iter(self._dataset)
         self._next_index = 0
-        for number in range(PROBES):
-            seed_sample(number)
-            for sample in self._stream:
-                self._keep_next(sample)
-                break
-            else:
-                break
+        with suppress(StopIteration):
+            for number in range(PROBES):
+                seed_sample(number)
+                self._keep_next(next(self._stream))
         if self._kept:
             self.check_sample(self._kept[0])
             identity = self.digest(0, list(self._kept.values()))
@@ -253,8 +251,8 @@ class StreamDataset(CollatedDataset):
     def _read_next(self) -> Any:
         """Return the stream's next sample, starting it again at its end; raise ConfigError if it can't restart."""
         for _ in range(2):
-            for sample in self._stream:
-                return sample
+            with suppress(StopIteration):
+                return next(self._stream)  # a `for` would call `__iter__`, which may start the stream again
             self._stream = iter(self._dataset)
         why = f"has ended after {self._next_index} samples and cannot be read again"
         remedy = "give an IterableDataset whose __iter__ reopens the source, or lower training.steps"
