@@ -75,6 +75,7 @@ torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(3, 4), SyncBatchNorm(4), torch.nn.Linear(4, 2))
 loader = torch.utils.data.DataLoader(torch.randn(96, 3), 2, collate_fn=collate)
 model, optimizer, loader = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader)
+totals = []
 for step, x in enumerate(loader, 1):
     if step == 6 and accelerator.is_last_process:
         accelerator.set_trigger()
@@ -86,6 +87,7 @@ for step, x in enumerate(loader, 1):
     accelerator.backward(centered.square().mean() + term + accelerator.reduce(output.sin().mean(), "mean"))
     optimizer.step()
     optimizer.zero_grad()
+    totals.append(accelerator.reduce(torch.arange(600_000) * (step + dist.get_rank()), "sum").sum().item())
     with accelerator.main_process_first():
         die_once(step, "first")
     if step % 4 == 0 and accelerator.check_trigger():
@@ -98,6 +100,6 @@ with dist._coalescing_manager():
     dist.all_gather_single(gathered, own)
 with dist._coalescing_manager():
     dist.reduce_scatter_single(scattered, own)
-coalesced = [*gathered.tolist(), *accelerator.gather(scattered).tolist()]
+coalesced = [*gathered.tolist(), *accelerator.gather(scattered).tolist(), *totals]
 for key, value in {"steps": step, "weights": weights, "coalesced": coalesced, "probed": probed}.items():
     os.write(1, f"RESULT {key} = {json.dumps(value)};\n".encode())

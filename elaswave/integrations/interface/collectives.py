@@ -62,7 +62,7 @@ class Collectives:
     def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
         """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.
 
-        Returns the values of all ranks, or a list of one value if that is all the caller needs. In a batch, that may
+        Returns the values of all ranks, or a list of one value if that is all the caller needs. In a training, that may
         be the result of `combine`.
         """
         place = self._world.place
@@ -78,7 +78,12 @@ class Collectives:
         if place is Place.BATCH:
             return self.gather_in_batch(call, value, combine, is_of_script=caller is None or not is_framework(caller))
         rank = self._world.rank
-        values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source) or {}
+        combine = None if self.has_all_batches or self.follows_imitation else combine
+        values = self.exchange_outside(call, rank, value if source in (None, rank) else None, source, combine) or {}
+        if exchange.COMBINED in values:
+            self._review(call, [value, values[exchange.COMBINED]], is_true=True)
+            self.knows_rank = False
+            return [values[exchange.COMBINED]]
         if source is not None and (source in values or not values):
             is_following = (loop := self._world.loop) is not None and loop.is_catching_up
             return [value if source == rank and not is_following else values.get(source, value)]
@@ -151,13 +156,15 @@ class Collectives:
         elif warning := steering.review_stand_in(site, frame, values):
             self._world.tell(warning)
 
-    def exchange_outside(self, call: str, rank: int, value: Any, source: int | None) -> exchange.Values | None:
+    def exchange_outside(
+        self, call: str, rank: int, value: Any, source: int | None, combine: Combine | None = None
+    ) -> exchange.Values | None:
         """Exchange a value outside of batches: before, in or after a training. Returns the values by rank."""
         if main_tasks.is_alone or threading.current_thread() is not threading.main_thread():
             raise NotElastic("a collective", call, "comes where one worker acts alone", "call it in the main thread")
         if (loop := self._world.loop) is not None:
             return exchange.in_training(
-                loop, call, lambda: self._world.rank, value, is_divided=self._world.has_divided_loop
+                loop, call, lambda: self._world.rank, value, combine, is_divided=self._world.has_divided_loop
             )
         if not hidden_variables:  # no launcher, so there are no other workers
             return {rank: value}

@@ -19,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -30,6 +31,7 @@ from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.joining import wait_for_local_rank
 from elaswave.errors import ConfigError, DeadlineExceeded, NotElastic, PeerLost
 from elaswave.integrations.interface.callers import calling_frame, describe_call
+from elaswave.integrations.interface.reductions import in_slices
 from elaswave.job import Job
 from elaswave.launch.launch_settings import elasticity_of
 from elaswave.launch.worker import arrival
@@ -41,11 +43,13 @@ from elaswave.script.loop.last_step import restart_from_last_step
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
+from elaswave.script.loop.passes import Combine
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
 Values = dict[int, Any]
 
+COMBINED = -1  # in place of a rank
 FOLDER = "collectives"  # in the run folder
 FILES_MAX = 1000  # collectives outside of trainings whose values stay there, for workers that come later
 FILE_BYTES_MAX = 16 << 20
@@ -156,13 +160,20 @@ def _mark_of_division(membership: InterimMembership) -> Path | None:
 
 
 def in_training(
-    loop: Loop, call: str, rank: Callable[[], int], value: Any, *, is_divided: bool = False
+    loop: Loop,
+    call: str,
+    rank: Callable[[], int],
+    value: Any,
+    combine: Combine | None = None,
+    *,
+    is_divided: bool = False,
 ) -> Values | None:
     """Exchange the value of the collective named `call` among the workers of a training; return the values by rank.
 
     Survivors repeat the exchange if a worker fails meanwhile, and ask `rank` again, as this worker's may have changed.
     A replay takes the values from the journal. Returns None if they are unknown, or the step will be repeated.
-    `is_divided` marks the entry for `was_loop_divided`.
+    `is_divided` marks the entry for `was_loop_divided`. With `combine`, and while all ranks are there, the value is a
+    tensor that is exchanged in slices. The result then stands under `COMBINED`, and each rank has None.
     """
     replay = loop.replay
     workers = loop.workers
@@ -187,7 +198,11 @@ def in_training(
         activity = f"calls {call.partition(' ')[0]}"
         main_restart.before_meeting(loop, activity)
         ranks.sharded.before_collective()
-        return ranks.gather_by_rank(activity, rank(), value)
+        if combine is None or len(workers.ids) != loop.kind.world_size:
+            return ranks.gather_by_rank(activity, rank(), value)
+        gather = partial(ranks.gather_by_rank, f"{activity}[{value.numel()}]", rank())
+        combined = in_slices(value, lambda own: combine([part for _, part in gather(own)]))
+        return [[COMBINED, combined], *([other, None] for other in range(len(workers.ids)))]
 
     try:
         needs_shares = loop.engine.needing_ranks(arrival.initial_workers()) if ranks.has_evaluated else nullcontext()

@@ -8,10 +8,10 @@ training, and for tensors on the host, values pass through host memory.
 In an epoch's last step, the rows of a smaller batch are repeated or cut to fit a gather's shape. In other steps, a
 gather of uneven parts does the same with a warning, and a broadcast raises an error.
 
-In a batch, `all_reduce`, `reduce` and `broadcast` take a tensor of more than 2^18 elements in slices, and need about
-four times its memory on any number of ranks. It must have the same size on all of them. Smaller tensors, subgroups,
-model-parallel groups, a job that has shrunk, and reductions outside of batches need up to three times the tensor for
-each rank.
+During a training, `all_reduce` and `reduce` take a tensor of more than 2^18 elements in slices, and so does `broadcast`
+in a batch. They need about four times its memory on any number of ranks, and it must have the same size on all.
+Smaller tensors, subgroups, model-parallel batches, a job that has shrunk, a framework's evaluation, and reductions
+before or after the training need up to three times the tensor for each rank.
 """
 
 import sys
@@ -19,7 +19,6 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from functools import partial
 from itertools import chain
 from operator import itemgetter
 from typing import Any, NamedTuple, NoReturn
@@ -32,7 +31,7 @@ from torch.utils._pytree import tree_structure
 from elaswave.base.patches import Patch
 from elaswave.errors import NotElastic
 from elaswave.integrations.interface.places import Place
-from elaswave.integrations.interface.reductions import reduced, reduction_of
+from elaswave.integrations.interface.reductions import SLICE_ELEMENTS, in_slices, reduced, reduction_of
 from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_of
 from elaswave.integrations.interface.world import World
 from elaswave.launch.launch_settings import adopt_timeout
@@ -89,7 +88,6 @@ SEES_ONE_PROCESS = (
 OF_OTHER_RANK = ("has the subgroup of the rank that this worker was before a failure", "resume with all workers")
 NOT_TOGETHER = ("meets another call of a rank outside of its group", "let all ranks call it, each in its own group")
 UNEVEN_GATHER = "the ranks give {name} different numbers of rows, so those of other ranks are repeated or cut"
-SLICE_ELEMENTS = 1 << 18  # in a batch, a larger tensor is reduced or broadcast in slices of this size
 
 _AnyGroup: Any = dist.ProcessGroup  # its stubs have overloads that torch never calls on a subclass
 
@@ -234,15 +232,19 @@ class RankGroup(_AnyGroup):
             self._world.expect_collective_in_backward()
         return f"dist.{operation}" if call is None else call.name
 
-    def _of_all(self, operation: str, value: Any, *, needs_all: bool = True) -> list[Any]:
-        """Gather a value from each member. Without `needs_all`, a worker with all ranks' data may get only its own."""
+    def _of_all(self, operation: str, value: Any, combine: Combine | None = None) -> list[Any]:
+        """Gather a value from each member.
+
+        If the caller is to `combine` them, the list may have only the result, or the value of a worker with all data.
+        """
         name = self._begin(operation)
         if self._ranks is not None:
             return self._of_some(name, value, [*self._ranks])
-        values = self._world.gather(name, value)
-        if len(values) != self.size() and present.call is not None:
+        is_large = combine is not None and value.numel() > SLICE_ELEMENTS
+        values = self._world.collectives.collect(name, value, source=None, combine=combine if is_large else None)
+        if len(values) != self.size() and present.call is not None and not (is_large and values[0] is not value):
             raise _Unfitting(*values)
-        if len(values) != self.size() and needs_all:
+        if len(values) != self.size() and combine is None:
             raise NotElastic("a collective", name, *AFTER_EVALUATION)
         return values
 
@@ -269,26 +271,30 @@ class RankGroup(_AnyGroup):
     def _is_sliced(self, tensor: torch.Tensor) -> bool:
         """Return whether a tensor is reduced or broadcast by `_in_slices`.
 
-        Subgroups may have tensors of different sizes, and outside of batches the journal has one entry for a call.
+        Subgroups may have tensors of different sizes. Outside of batches, all slices are one exchange of the journal.
         """
         return tensor.numel() > SLICE_ELEMENTS and self._ranks is None and self._world.place is Place.BATCH
 
     def _in_slices(self, operation: str, tensor: torch.Tensor, combine: Combine) -> torch.Tensor:
         """Combine the tensors of all ranks slice by slice, so that the memory doesn't grow with their number."""
         name = f"{self._begin(operation)}[{tensor.numel()}]"  # so that calls with other sizes don't match
-        result = tensor.detach().clone(memory_format=torch.contiguous_format)
-        for own in result.view(-1).split(SLICE_ELEMENTS):
+
+        def of_all(own: torch.Tensor) -> torch.Tensor:
             parts = self._world.collectives.collect(name, own, source=None, combine=combine)
-            own.copy_(parts[0] if len(parts) == 1 else combine(parts))
-        return result
+            return parts[0] if len(parts) == 1 else combine(parts)
+
+        return in_slices(tensor, of_all)
 
     def _reduced(self, operation: str, tensor: torch.Tensor, opts: Any) -> torch.Tensor:
         if self.size() > 1 and (tensor.is_sparse or (tensor.is_floating_point() and tensor.itemsize == 1)):
             raise NotElastic("a collective", f"dist.{operation}", "has a sparse or float8 tensor", "convert it first")
+
+        def combine(parts: Tensors) -> torch.Tensor:
+            return _reduced(operation, [part.to(tensor.device) for part in parts], opts)
+
         if self._is_sliced(tensor):
-            return self._in_slices(operation, tensor, partial(_reduced, operation, opts=opts))
-        parts = self._of_all(operation, tensor.detach(), needs_all=False)
-        return _reduced(operation, [part.to(tensor.device) for part in parts], opts)
+            return self._in_slices(operation, tensor, combine)
+        return combine(self._of_all(operation, tensor.detach(), combine))
 
     def _gathered(self, operation: str, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Gather a tensor from each member; raise `_Unfitting` if `run_collective` is to join uneven parts."""

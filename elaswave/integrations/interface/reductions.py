@@ -9,6 +9,8 @@ from torch.distributed import ReduceOp
 
 from elaswave.errors import NotElastic
 
+SLICE_ELEMENTS = 1 << 18  # a larger tensor is reduced in slices of this size
+
 
 def _average(stacked: torch.Tensor) -> torch.Tensor:
     """Average as `ReduceOp.AVG` does: integers are divided exactly, and float16 doesn't overflow in the sum."""
@@ -36,6 +38,14 @@ def reduced(name: str, parts: Sequence[torch.Tensor], reduction: str) -> torch.T
         remedy = f"use one of {', '.join(REDUCTIONS)}"
         raise NotElastic("a collective", f"{name} by {reduction}", "is not elastic", remedy)
     return REDUCTIONS[reduction](torch.stack([*parts]))
+
+
+def in_slices(tensor: torch.Tensor, combine: Callable[[torch.Tensor], torch.Tensor]) -> torch.Tensor:
+    """Return what `combine` makes of each slice of a tensor, so that only a slice of every rank is held at a time."""
+    result = tensor.detach().clone(memory_format=torch.contiguous_format)
+    for own in result.view(-1).split(SLICE_ELEMENTS):
+        own.copy_(combine(own))
+    return result
 
 
 def reduction_of(operation: Any) -> str:

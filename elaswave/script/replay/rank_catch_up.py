@@ -197,7 +197,8 @@ class RankCatchUp:
         """
         loop = self._loop
         pairs = self.take_logged()
-        texts = {states.as_text(given, sys.maxsize) for given in (value, dict(pairs)[loop.ranks.own])}
+        logged = dict(pairs)[loop.ranks.own]  # None if only the reduced tensor was kept
+        texts = {states.as_text(given, sys.maxsize) for given in (value, logged) if logged is not None}
         if len(texts) > 1 and loop.member.is_exact:
             self._notices.tell(call, OTHER_VALUE.format(rank=loop.ranks.own, call=call))
         return pairs
