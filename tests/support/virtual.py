@@ -208,3 +208,12 @@ class World:
             assert self.now - start < limit_s, f"not reached within {limit_s} virtual seconds"
             self.run(LOOK_S)
         return self.now - start
+
+
+def formed(nodes=2, workers=2, *, hosts=None, spares=0, max_nodes=NODES_MAX, **options):
+    """A world with a formed job, and the ids of its nodes."""
+    options.setdefault("limits", JobLimits(min_nodes=nodes))
+    world = World(**options)
+    names = [world.node(workers, host, spares, max_nodes=max_nodes) for host in hosts or [None] * nodes]
+    world.run_until(lambda: all(world.view(name) is not None for name in names))
+    return world, names

@@ -1,6 +1,6 @@
 """Workers that do not fit: their node goes as a whole, and a start that differs in itself ends at once."""
 
-from support.virtual import World
+from support.virtual import World, formed
 
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import Turned
@@ -41,9 +41,7 @@ def test_a_start_that_does_not_need_the_node_goes_on_without_it():
 
 
 def test_who_joins_a_living_job_with_something_else_goes_and_the_job_does_not_notice():
-    world = World(limits=JobLimits(min_nodes=1))
-    first = world.node(2)
-    world.run_until(lambda: world.view(first) is not None)
+    world, _ = formed(1)
     second = world.node(3, digest="other")
     world.run_until(lambda: second in world.ended, limit_s=1)
     told = {turned.reason for worker in world.workers.values() for turned in worker.saw(Turned)}
@@ -53,9 +51,7 @@ def test_who_joins_a_living_job_with_something_else_goes_and_the_job_does_not_no
 
 
 def test_what_is_remembered_of_newcomers_goes_with_them():
-    world = World()
-    first = world.node(1)
-    world.run_until(lambda: world.view(first) is not None)
+    world, (first,) = formed(1, 1)
     for _ in range(20):
         world.worker(first, 1, torch="3")
         world.run(0.1)

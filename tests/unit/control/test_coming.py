@@ -1,17 +1,9 @@
 """Every member knows which of the missing ranks will be filled, and learns of a change without a new view."""
 
-from support.virtual import World
+from support.virtual import formed
 
-from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import Coming, NewView
 from elaswave.launch.worker.node_client import NodeClientCore
-
-
-def formed(nodes, workers):
-    world = World(limits=JobLimits(min_nodes=nodes))
-    names = [world.node(workers) for _ in range(nodes)]
-    world.run_until(lambda: all(world.view(name) is not None for name in names))
-    return world, names
 
 
 def beliefs_of(world, worker_id):

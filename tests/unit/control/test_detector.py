@@ -44,13 +44,10 @@ def test_signs_of_nodes(signs, standing):
     assert examine_node(TIMEOUTS, **signs) is standing
 
 
-def test_the_lease_must_cover_two_heartbeats():
+def test_two_heartbeats_a_lease_are_enough_and_fewer_are_not():
+    assert Timeouts(heartbeat_s=0.5, suspicion_s=1.0)
     with pytest.raises(ConfigError, match=r"at most half of elasticity\.suspicion_s"):
         Timeouts(heartbeat_s=0.6, suspicion_s=1.0)
-
-
-def test_two_heartbeats_a_lease_are_enough_and_none_is_not():
-    assert Timeouts(heartbeat_s=0.5, suspicion_s=1.0)
     with pytest.raises(ConfigError, match=r"elasticity\.heartbeat_s = 0\.0"):
         Timeouts(heartbeat_s=0.0)
 

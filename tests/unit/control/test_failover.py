@@ -49,6 +49,18 @@ def roster(*nodes, primary="a"):
     return Roster(lineage="l", primary=primary, nodes=entries, claims=0, vacancies=(), term=0)
 
 
+ROSTER = roster(("a", A), ("b", B), ("c", C))
+
+
+def lost(name, known=ROSTER, now=100.0):
+    """A member of a job that has just lost its primary."""
+    own_address = next(entry.address for entry in known.nodes if entry.node_id == name)
+    failover = search(own_address=own_address, seed_index=None, roster=known, node_id=name)
+    failover.found_primary()
+    failover.lost_primary(now)
+    return failover
+
+
 def run(failover, now, answers):
     """Play a round: `answers` says what each address does; returns the actions."""
     done = []
@@ -107,46 +119,31 @@ def test_hints_are_followed():
 
 
 def test_the_next_in_the_roster_leads_when_the_primary_is_dead():
-    known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own_address=B, seed_index=None, roster=known, node_id="b")
-    failover.found_primary()
-    failover.lost_primary(5.0)
+    failover = lost("b", now=5.0)
     assert run(failover, 5.0, {}) == [Dial(A), Promote()]
 
 
 def test_a_dead_process_is_not_even_asked():
-    known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own_address=B, seed_index=None, roster=known, node_id="b")
-    failover.found_primary()
+    failover = lost("b", now=5.0)
     failover.gone.add("a")
-    failover.lost_primary(5.0)
     assert run(failover, 5.0, {}) == [Promote()]
 
 
 def test_a_later_one_in_the_roster_waits_for_the_earlier_ones():
-    known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
-    failover.found_primary()
-    failover.lost_primary(5.0)
+    failover = lost("c", now=5.0)
     assert run(failover, 5.0, {B: "alive"}) == [Dial(A), Dial(B)]
     assert failover.tick(5.001) is None
     assert run(failover, 6.0, {}) == [Dial(A), Dial(B), Promote()]
 
 
 def test_a_member_that_finds_nobody_is_fenced():
-    known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
-    failover.found_primary()
-    failover.lost_primary(5.0)
+    failover = lost("c", now=5.0)
     assert run(failover, 60.0, {B: "alive"}) == [Dial(A), Dial(B)], "however long that took, B is asked again"
     assert isinstance(run(failover, 61.0, {B: "alive"})[-1], Fenced)
 
 
 def test_a_member_that_was_stopped_has_not_searched_meanwhile():
-    known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
-    failover.found_primary()
-    failover.lost_primary(5.0)
+    failover = lost("c", now=5.0)
     run(failover, 5.0, {B: "alive"})
     failover.resumed(55.0, 49.0)
     assert run(failover, 56.0, {B: "alive"}) == [Dial(A), Dial(B)]
@@ -216,15 +213,6 @@ def test_a_claim_is_followed_at_once():
     assert failover.tick(0.001) == Dial(("h", 8))
 
 
-def lost(name, known, now=100.0):
-    """A member of a job that has just lost its primary."""
-    own_address = next(entry.address for entry in known.nodes if entry.node_id == name)
-    failover = search(own_address=own_address, seed_index=None, roster=known, node_id=name)
-    failover.found_primary()
-    failover.lost_primary(now)
-    return failover
-
-
 def test_a_claim_comes_before_all_other_candidates():
     failover = search()
     failover.claimed(0.0, ("h", 8))
@@ -248,7 +236,7 @@ def test_a_new_node_that_hears_of_a_primary_founds_no_second_job():
 
 
 def test_a_member_takes_over_although_a_later_one_still_names_the_dead_primary():
-    failover = lost("b", roster(("a", A), ("b", B), ("c", C)))
+    failover = lost("b")
     failover.claimed(100.0, C)
     assert run(failover, 100.0, {C: A}) == [Dial(C), Dial(A), Promote()]
 
@@ -269,7 +257,7 @@ def test_a_node_that_the_roster_does_not_list_never_takes_over():
 
 def test_each_kind_of_search_gives_up_after_its_own_time():
     failover_s = 3 * TIMEOUTS.takeover_s
-    member = lost("c", roster(("a", A), ("b", B), ("c", C)))
+    member = lost("c")
     newcomer = Failover(now=100.0, node_id="x", own_address=C, seeds=(B,), seed_index=None, timeouts=TIMEOUTS)
     returning = replace(newcomer, former_peers=(B,))
     for failover, limit_s, words in (

@@ -40,14 +40,15 @@ def test_a_killed_owner_is_reported():
     os.waitpid(pid, 0)
 
 
-def test_an_owner_that_exits_without_release_is_reported():
+@pytest.mark.parametrize(("before_exit", "is_death"), [(lambda life: None, True), (LifeMutex.release, False)])
+def test_an_owner_that_exits_is_reported_unless_it_has_released_the_mutex(before_exit, is_death):
     gate_r, gate_w = os.pipe()
-    pid, descriptor = fork_owner(lambda life: os.read(gate_r, 1))
+    pid, descriptor = fork_owner(lambda life: (os.read(gate_r, 1), before_exit(life)))
     died = threading.Event()
     watch = DeathWatch(descriptor, died.set)
     os.write(gate_w, b"x")
-    assert died.wait(10)
     assert watch.join(10)
+    assert died.is_set() is is_death
     os.waitpid(pid, 0)
     os.close(gate_r)
     os.close(gate_w)
@@ -61,19 +62,6 @@ def test_a_death_before_the_watch_is_reported():
     watch = DeathWatch(descriptor, died.set)
     assert died.wait(10)
     assert watch.join(10)
-
-
-def test_an_orderly_end_is_not_a_death():
-    gate_r, gate_w = os.pipe()
-    pid, descriptor = fork_owner(lambda life: (os.read(gate_r, 1), life.release()))
-    died = threading.Event()
-    watch = DeathWatch(descriptor, died.set)
-    os.write(gate_w, b"x")
-    assert watch.join(10)
-    assert not died.is_set()
-    os.waitpid(pid, 0)
-    os.close(gate_r)
-    os.close(gate_w)
 
 
 def test_a_cancelled_watch_ends_though_the_owner_lives():

@@ -246,11 +246,6 @@ def test_both_the_members_and_the_electorate_must_agree(counts, expected):
     assert quorum(voted(*counts)) is expected
 
 
-def test_too_few_electors_is_told_apart_from_too_few_members():
-    assert "too few members of the previous view" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
-    assert "it reaches 1 workers" in decide_split(voted(1, 2, 3, 1), lambda: None)[0]
-
-
 @pytest.mark.parametrize(
     ("seen", "enough"), [("", False), ("ab", False), ("abc", True), ("abcd", True), ("abxyz", False)]
 )
@@ -333,6 +328,7 @@ def test_earlier_members_count_for_the_quorum_unless_they_have_ended_or_are_the_
 def test_a_side_that_must_stop_is_told_which_rule_stops_it():
     assert "and continue without this side" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
     assert "no quorum: too few members of the previous view" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
+    assert "it reaches 1 workers" in decide_split(voted(1, 2, 3, 1), lambda: None)[0]
     assert "it reaches 2 workers, and 2 unreachable" in decide_split(voted(2, 2, 1, 2), lambda: None)[0]
     assert "only half of the workers (2) are reachable" in decide_split(voted(2, 2, 0, 0), lambda: None)[0]
 
@@ -382,7 +378,6 @@ def test_a_view_tells_which_ranks_are_to_come_back(expected, workers, coming):
     old = view(*(member(rank, f"m{rank}") for rank in range(3)), member(3, "m3", "b"))
     nodes = {"a": node("a", workers, expected=expected), "b": node("b", ["m3"])}
     after, _ = next_view(0.0, MembershipState(view=old, nodes=nodes, next_epoch=6))
-    assert after is not None
     assert after.coming == coming
 
 
@@ -392,7 +387,6 @@ def test_nobody_comes_back_to_a_node_that_is_gone_or_to_a_job_that_is_done():
     done = {"a": node("a", ["m0"]), "b": node("b", [], expected=1, fates={"m1": Fate.FINISHED})}
     for nodes in (gone, done):
         after, _ = next_view(0.0, MembershipState(view=old, nodes=nodes, next_epoch=6))
-        assert after is not None
         assert after.coming == ()
 
 

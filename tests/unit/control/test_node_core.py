@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.virtual import World
+from support.virtual import World, formed
 
 from elaswave.base.topology import LEASES_FOLDER
 from elaswave.control.detector import Timeouts
@@ -26,15 +26,6 @@ from elaswave.control.protocol.messages import (
     apply_delta,
 )
 from elaswave.errors import Fenced, LaunchError
-
-
-def formed(nodes=2, workers=2, *, hosts=None, spares=0, **options):
-    """A world with a formed job."""
-    options.setdefault("limits", JobLimits(min_nodes=nodes))
-    world = World(**options)
-    names = [world.node(workers, host=hosts[i] if hosts else None, spares=spares) for i in range(nodes)]
-    world.run_until(lambda: all(world.view(name) is not None for name in names))
-    return world, names
 
 
 def seen_by(world, worker_id):

@@ -50,8 +50,7 @@ class Node:
         self.workers = NodeWorkers(expected_workers=2, timeouts=TIMEOUTS, is_stopped=lambda pid: pid in self.stopped)
 
     def join(self, worker_id: str, *, spare: bool = False, place: int | None = None) -> None:
-        hello = WorkerHello(version=1, worker_id=worker_id, local_rank=place, spare=spare)
-        assert self.workers.connected(self.now, hello, ord(worker_id)) is None
+        assert self.connect(worker_id, spare=spare, place=place) is None
         self.workers.on_message(self.now, worker_id, Join(address={}, config_digest="c", versions={}))
 
     def view(self, *workers: str, finished: bool = False) -> None:
@@ -63,9 +62,9 @@ class Node:
         )
         self.workers.view_arrived(self.now, View(epoch=self.epoch, members=members, reason="", finished=finished), None)
 
-    def connect(self, worker_id: str, *, spare: bool = False) -> str | None:
+    def connect(self, worker_id: str, *, spare: bool = False, place: int | None = None) -> str | None:
         """A process introduces itself, and doesn't join yet."""
-        hello = WorkerHello(version=1, worker_id=worker_id, local_rank=None, spare=spare)
+        hello = WorkerHello(version=1, worker_id=worker_id, local_rank=place, spare=spare)
         return self.workers.connected(self.now, hello, ord(worker_id))
 
     def runs(self, duration_s: float, **pulses: Pulse) -> None:
@@ -136,10 +135,7 @@ def test_a_process_that_ended_before_its_first_word_is_not_killed_later(node: No
     """Its number may be somebody else's by then."""
     node.workers.expect(node.now, "c", 7)
     node.workers.death_sign(node.now, "c", Evidence.LAUNCHER)
-    node.now += TIMEOUTS.start_timeout_s
-    for worker_id in "ab":
-        node.workers.on_message(node.now, worker_id, Pulse())
-    node.workers.tick(node.now)
+    node.runs(TIMEOUTS.start_timeout_s)
     assert node.done(Kill) == []
 
 
@@ -230,13 +226,9 @@ def test_a_leaving_node_does_not_wait_for_scripts_behind_their_training(node: No
 
 
 def test_a_spare_that_must_know_its_place_first_joins_after_it_was_given_one(node: Node) -> None:
-    hello = WorkerHello(version=1, worker_id="s", local_rank=None, spare=True)
-    assert node.workers.connected(node.now, hello, ord("s")) is None
+    assert node.connect("s", spare=True) is None
     node.workers.on_message(node.now, "s", Standby())
-    node.now += 10 * TIMEOUTS.start_timeout_s
-    for worker_id in "abs":
-        node.workers.on_message(node.now, worker_id, Pulse())
-    node.workers.tick(node.now)
+    node.runs(10 * TIMEOUTS.start_timeout_s, s=Pulse())
     assert node.done(Kill) == []
     node.workers.death_sign(node.now, "b", Evidence.EXIT)
     assert node.done(Activate) == ["s"]

@@ -5,9 +5,8 @@ from contextlib import suppress
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from support.virtual import World
+from support.virtual import formed
 
-from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import KINDS, decode, encode
 from elaswave.errors import ProtocolError
 
@@ -25,17 +24,10 @@ def few_words():
         st.register_type_strategy(kind, usual)
 
 
-def formed() -> tuple[World, str, str]:
-    world = World(limits=JobLimits(min_nodes=2))
-    first, second = world.node(1), world.node(1)
-    world.run_until(lambda: world.view(second) is not None)
-    return world, first, second
-
-
 @settings(derandomize=True, deadline=None, max_examples=80, suppress_health_check=list(HealthCheck))
 @given(st.data())
 def test_any_message_at_any_time(data):
-    world, first, second = formed()
+    world, (first, second) = formed(2, 1)
     for kind in data.draw(st.lists(st.sampled_from(list(KINDS.values())), max_size=6)):
         message = data.draw(st.from_type(kind))
         with suppress(ProtocolError):

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.virtual import World
+from support.virtual import World, formed
 
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import Terms
@@ -14,10 +14,7 @@ TERMS = Terms(max_nodes=2, started="20260131-235959", folder="/runs/20260131-235
 
 def full(hosts=(None, None)):
     """A job that was started for two nodes, and has them."""
-    world = World(seeds=2, limits=JobLimits(min_nodes=2, terms=TERMS))
-    nodes = [world.node(2, host=host, max_nodes=2) for host in hosts]
-    world.run_until(lambda: all(world.view(node) is not None for node in nodes))
-    return world, nodes
+    return formed(hosts=hosts, max_nodes=2, seeds=2, limits=JobLimits(min_nodes=2, terms=TERMS))
 
 
 def test_one_too_many_is_refused_at_once_and_told_by_whom_and_what_to_do():
@@ -37,9 +34,7 @@ def test_one_too_many_is_refused_at_once_and_told_by_whom_and_what_to_do():
 
 
 def test_a_start_for_one_node_does_not_join_a_job_that_would_take_it():
-    world = World()
-    first = world.node(1)
-    world.run_until(lambda: world.view(first) is not None)
+    world, _ = formed(1, 1)
     second = world.node(1, max_nodes=1)
     world.run_until(lambda: second in world.ended, limit_s=1)
     assert "it has 1 node, and --nnodes of this node allows at most 1" in str(world.ended[second])
@@ -84,9 +79,7 @@ def test_a_place_is_free_as_soon_as_its_node_says_that_it_leaves():
 
 
 def test_a_job_that_is_being_stopped_takes_nobody_in():
-    world = World(limits=JobLimits(terms=Terms(max_nodes=1)))
-    first = world.node(2, max_nodes=1)
-    world.run_until(lambda: world.view(first) is not None)
+    world, (first,) = formed(1, max_nodes=1, limits=JobLimits(terms=Terms(max_nodes=1)))
     world.cores[first].workers.leave(world.now)
     second = world.node(2, max_nodes=1)
     world.run_until(lambda: second in world.ended, limit_s=1)
@@ -116,9 +109,7 @@ def test_the_limit_outlives_the_primary():
 
 
 def test_who_was_taken_in_is_never_refused_by_the_next_primary():
-    world = World(limits=JobLimits(min_nodes=3, terms=Terms(max_nodes=3)))
-    nodes = [world.node(1, max_nodes=3) for _ in range(3)]
-    world.run_until(lambda: all(world.view(node) is not None for node in nodes))
+    world, nodes = formed(3, 1, max_nodes=3, limits=JobLimits(min_nodes=3, terms=Terms(max_nodes=3)))
     world.run(1)
     world.kill_node(nodes[0])
     world.run(10)

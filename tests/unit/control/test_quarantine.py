@@ -1,7 +1,7 @@
 """Places that lose their workers young again and again have to wait; others, and planned leaves, do not."""
 
 import pytest
-from support.virtual import World
+from support.virtual import World, formed
 
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary.failures import BACK_OFF_MAX_S, BACK_OFF_MIN_S, FREE_LOSSES, Quarantine, back_off_s
@@ -53,9 +53,7 @@ def test_a_long_life_makes_good():
 
 def world_of_two(min_workers: int) -> tuple[World, str]:
     timeouts = Timeouts(suspicion_s=1.0, heartbeat_s=0.2, grace_s=0.4, young_s=30.0)
-    world = World(timeouts=timeouts, limits=JobLimits(min_nodes=2, min_workers=min_workers))
-    names = [world.node(1), world.node(1)]
-    world.run_until(lambda: all(world.view(name) is not None for name in names))
+    world, names = formed(2, 1, timeouts=timeouts, limits=JobLimits(min_nodes=2, min_workers=min_workers))
     return world, names[1]
 
 

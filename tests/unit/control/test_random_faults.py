@@ -2,9 +2,8 @@
 
 from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
-from support.virtual import World
+from support.virtual import formed
 
-from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import NewView, apply_delta
 
 FAULTS = st.sampled_from(
@@ -74,10 +73,7 @@ def check_workers(world):
     faults=st.lists(st.tuples(FAULTS, st.integers(0, 7), st.sampled_from([0.0, 0.003, 0.1, 0.7, 2.5])), max_size=8),
 )
 def test_random_faults(hosts, shared, faults):
-    world = World(limits=JobLimits(min_nodes=len(hosts)), seeds=2, shared_storage=shared)
-    for host in hosts:
-        world.node(2, host=host)
-    world.run_until(lambda: all(world.view(name) is not None for name in world.cores))
+    world, _ = formed(len(hosts), hosts=hosts, seeds=2, shared_storage=shared)
     for fault, pick, pause_s in faults:
         inflict(world, fault, pick)
         world.run(pause_s)

@@ -56,6 +56,5 @@ def test_a_name_that_nobody_knows_is_this_host_if_it_calls_itself_so(monkeypatch
     monkeypatch.setattr(socket, "create_server", create_server)
     monkeypatch.setattr(socket, "gethostname", lambda: "own-name")
     listener = tcp.listen_on_seed(("own-name", 29400))
-    assert listener is not None
     listener.close()
     assert tcp.listen_on_seed(("other", 29400)) is None

@@ -26,11 +26,8 @@ def test_changes_gather_from_the_first_one_on() -> None:
     assert timers.with_due_times(1.0, state("a"), may_lose_more_nodes=False).join_due == 0.0
     assert not timers
     for now in (1.0, 1.25):
-        assert (
-            timers.with_due_times(now, state("a", "b"), may_lose_more_nodes=False).join_due
-            == timers.next_deadline
-            == 1.5
-        )
+        due = timers.with_due_times(now, state("a", "b"), may_lose_more_nodes=False)
+        assert due.join_due == timers.next_deadline == 1.5
     assert timers.with_due_times(1.25, state("b"), may_lose_more_nodes=False).loss_due == timers.next_deadline == 1.3125
     assert timers.with_due_times(1.3, state("a"), may_lose_more_nodes=False).loss_due == 0.0, "it was none"
     assert timers.next_deadline is None

@@ -12,7 +12,6 @@ PAGE = Path(__file__).parents[3] / "docs" / "pipeline.md"
 
 def test_the_example_trains(tmp_path: Path) -> None:
     code = re.search(r"```python\n(.*?)```", section(PAGE, "Data"), re.DOTALL)
-    assert code is not None
     script = tmp_path / "sentences.py"
     script.write_text(code.group(1))
     done = subprocess.run([sys.executable, str(script)], capture_output=True, text=True, timeout=100, cwd=tmp_path)

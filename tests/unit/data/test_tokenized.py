@@ -58,12 +58,6 @@ def test_without_a_tokenizer_bytes_are_tokens(tmp_path):
     assert bytes(sample.tolist()) == b"abcd\n\nefghi"
 
 
-def test_a_row_without_a_text_is_named(tmp_path):
-    (tmp_path / "rows.jsonl").write_text('{"text": "abcd"}\n{"text": null}\n')
-    with pytest.raises(ConfigError, match=r"data.column = 'text': row 2 has no value"):
-        build_dataset(config("datasets", tmp_path / "rows.jsonl"))
-
-
 def test_a_tokenizer_encodes_whole_texts_whatever_its_last_call_did(tmp_path, tokenizer):
     stored = tokenizers.Tokenizer.from_file(tokenizer)
     stored.enable_truncation(2)
@@ -136,27 +130,6 @@ def test_a_column_without_texts_is_refused(tmp_path):
         build_dataset(config("datasets", tmp_path / "rows.csv", column="price"))
 
 
-@pytest.mark.parametrize(
-    ("table", "told"), [("id,text\n", "it has no rows"), ("id,text\n1,\n2,\n", "row 1 .line 2. has no")]
-)
-def test_a_table_without_texts_is_refused(tmp_path, table, told):
-    (tmp_path / "rows.csv").write_text(table)
-    with pytest.raises(ConfigError, match=told):
-        build_dataset(config("datasets", tmp_path / "rows.csv"))
-
-
-def test_an_empty_file_has_no_rows(tmp_path):
-    (tmp_path / "rows.jsonl").touch()
-    with pytest.raises(ConfigError, match="it has no rows"):
-        build_dataset(config("datasets", tmp_path / "rows.jsonl"))
-
-
-def test_a_broken_table_is_refused_with_its_cause(tmp_path):
-    (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n{"text": \n')
-    with pytest.raises(ConfigError, match=r"rows.jsonl.*cannot be read as json"):
-        build_dataset(config("datasets", tmp_path / "rows.jsonl"))
-
-
 @pytest.mark.parametrize("others", [[float("nan"), 1.5, 2.5], [1.0, float("-inf"), 2.0], [1, "two", [3]]])
 @pytest.mark.parametrize("name", ["rows.jsonl", "rows.json"])
 def test_other_columns_of_json_may_have_what_python_writes(others, name, tmp_path, tokenizer):
@@ -168,23 +141,26 @@ def test_other_columns_of_json_may_have_what_python_writes(others, name, tmp_pat
 
 
 @pytest.mark.parametrize(
-    ("lines", "told"),
+    ("name", "content", "told"),
     [
-        ('{"text": "a"}\n{"text": NaN}', "row 2 has no value"),
-        ('{"text": "a", "score": NaN}\n\n{"text": a}', "line 3: Expecting value"),
-        ('{"words": "a", "score": NaN}\n{"words": "b", "score": "c"}', "use one of .*words"),
+        ("rows.csv", "id,text\n", "it has no rows"),
+        ("rows.csv", "id,text\n1,\n2,\n", "row 1 .line 2. has no"),
+        ("rows.jsonl", "", "it has no rows"),
+        ("rows.jsonl", '{"text": "a"}\n{"text": \n', "rows.jsonl.*cannot be read as json"),
+        ("rows.jsonl", '{"text": "abcd"}\n{"text": null}\n', "data.column = 'text': row 2 has no value"),
+        ("rows.jsonl", '{"text": "a"}\n{"text": NaN}', "row 2 has no value"),
+        ("rows.jsonl", '{"text": "a", "score": NaN}\n\n{"text": a}', "line 3: Expecting value"),
+        ("rows.jsonl", '{"words": "a", "score": NaN}\n{"words": "b", "score": "c"}', "use one of .*words"),
     ],
 )
-def test_the_wrong_row_of_json_is_named(lines, told, tmp_path):
-    (tmp_path / "rows.jsonl").write_text(lines)
+def test_an_empty_or_broken_table_is_refused_with_its_cause_and_row(name, content, told, tmp_path):
+    (tmp_path / name).write_text(content)
     with pytest.raises(ConfigError, match=told):
-        build_dataset(config("datasets", tmp_path / "rows.jsonl"))
+        build_dataset(config("datasets", tmp_path / name))
 
 
 def test_a_tokenizer_may_have_a_byte_order_mark(tmp_path, tokenizer):
-    with open(tokenizer, encoding="utf-8") as file:
-        text = file.read()
-    with open(tokenizer, "w", encoding="utf-8-sig") as file:
-        file.write(text)
+    file = tmp_path / "tokenizer.json"
+    file.write_text(file.read_text("utf-8"), "utf-8-sig")
     (tmp_path / "a.txt").write_text(" ".join(TEXTS))
     assert build_dataset(config("text", tmp_path / "a.txt", tokenizer=tokenizer)).sample(0).tolist() == IDS

@@ -2,18 +2,16 @@
 
 import pytest
 import torch
+from support.alone import joined
 from support.growing import Growing
 from torch import nn
 from torch.utils.data import DataLoader
-
-import elaswave
 
 
 def train(net: nn.Module, lengths: list[int], after_batch=lambda: None) -> None:
     """Steps of two batches, each of one length."""
     weight = nn.Parameter(torch.ones(1))
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net, torch.optim.SGD([weight]))
+    with joined(net, torch.optim.SGD([weight])) as job:
         for step in job.steps(DataLoader(lengths), batches_per_step=2):
             for length in step:
                 (weight * net.positions(int(length))).sum().backward()

@@ -9,11 +9,11 @@ from types import ModuleType
 import numpy as np
 import pytest
 import torch
+from support.alone import joined
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, default_collate
 
-import elaswave
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.generators import reachable
 
@@ -129,8 +129,7 @@ def test_generators_differ_from_each_other_unless_the_script_has_seeded_them_ali
 def test_batches_leave_no_trace_in_what_the_script_draws_between_the_steps():
     generator, model, within, between = np.random.default_rng(3), nn.Linear(1, 1), [], []
     loader = DataLoader(Samples(generator.random), 3)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(model)
+    with joined(model) as job:
         for step in job.steps(loader, batches_per_step=2):
             within.extend(generator.random() for _ in step)
             within.extend(generator.random() for _ in job.share(loader))

@@ -1,26 +1,19 @@
 """Where a loop can't do what plain torch would, it is refused, or told so once; and the remedy works."""
 
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 import torch
+from support.alone import joined
 from torch import nn
 from torch.utils.data import DataLoader
 
-import elaswave
 import elaswave as ew
 from elaswave.errors import ConfigError
 from elaswave.script.loop.saved_scales import take_scales, with_scales
-
-
-@contextmanager
-def joined(*things, **options):
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(*things, **options)
-        yield job
 
 
 def train(updates, zeroes, *, zeroes_before=(), steps=12):

@@ -5,11 +5,10 @@ from multiprocessing import active_children
 
 import pytest
 import torch
+from support.alone import joined
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader
-
-import elaswave
 
 pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 stateful = Lazy("torchdata.stateful_dataloader")
@@ -43,8 +42,7 @@ LOADERS = {
 def test_loops_and_evaluations_leave_no_process(kind, leaves):
     net = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net, optimizer)
+    with joined(net, optimizer) as job:
         for _ in range(2):
             for step in job.steps(LOADERS[kind](), steps=4):
                 for x, y in step:

@@ -33,23 +33,12 @@ def test_no_machine_has_all_holders_of_a_parameter_where_there_is_another(copies
             assert {on[worker] for worker in holders} == set(domains)
 
 
-@pytest.mark.parametrize(
-    ("name", "alone"),
-    [
-        ("SGD", True),
-        ("Adam", True),
-        ("AdamW", True),
-        ("RMSprop", True),
-        ("Adafactor", True),
-        ("Muon", True),
-        ("LBFGS", False),
-    ],
-)
-def test_an_optimizer_that_needs_a_closure_keeps_all_its_state(name, alone):
+@pytest.mark.parametrize("name", ["SGD", "Adam", "AdamW", "RMSprop", "Adafactor", "Muon", "LBFGS"])
+def test_an_optimizer_that_needs_a_closure_keeps_all_its_state(name):
     weights = [nn.Parameter(torch.randn(4, 4)), nn.Parameter(torch.randn(4, 4))]
     optimizer = getattr(torch.optim, name)(weights, lr=0.1)
     before = [weight.clone() for weight in weights]
-    assert (not why_not_alone(optimizer)) is alone
+    assert bool(why_not_alone(optimizer)) is (name == "LBFGS")
     assert not optimizer.state
     assert all(torch.equal(one, other) for one, other in zip(before, weights, strict=True))
 

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from support.alone import joined
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
-import elaswave
 from elaswave.config import Numerics
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches
@@ -77,8 +77,7 @@ def test_running_statistics_are_the_mean_over_the_batches_and_every_batch_finds_
     frozen.running_var.fill_(1e-20)
     head.register_buffer("calls", torch.zeros(1))
     data, alone = torch.randn(12, 3) + torch.arange(12.0)[:, None], []
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(frozen, norm, head)
+    with joined(frozen, norm, head) as job:
         for step in job.steps(DataLoader(data, 4), batches_per_step=3):
             for number, batch in enumerate(step):
                 assert norm.running_mean.eq(0).all()
@@ -129,12 +128,6 @@ def test_a_stream_is_read_by_everybody_and_begins_again():
     assert [batches.get((0, number)).tolist() for number in (1, 0, 3)] == [[2, 3], [0, 1], [0, 1]]
 
 
-@pytest.mark.parametrize("loader", [[1, 2], DataLoader(Noisy(), batch_size=None), DataLoader([], 2)])
-def test_what_cannot_be_shared_out_is_refused(loader):
-    with pytest.raises(ConfigError, match="loader"):
-        Batches(loader, 7, lambda place: iter(()))
-
-
 def test_a_collective_in_a_batch_is_refused():
     store = torch.distributed.HashStore()
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
@@ -152,18 +145,18 @@ def test_a_collective_in_a_batch_is_refused():
         (DataLoader(Noisy(), 2, sampler=DistributedSampler(Noisy(), 2, 0)), "gives each rank other samples"),
         ([1, 2], "give a torch.utils.data.DataLoader"),
         (DataLoader(Noisy(), batch_size=None), "give batch_size"),
+        (DataLoader([], 2), "has no batches"),
     ],
 )
 def test_loaders_that_can_not_be_shared_out_are_refused(loader, told):
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=f"loader.*{told}"):
         Batches(loader, 0, lambda place: iter(()))
 
 
 def test_a_script_may_leave_its_loops_as_it_likes_and_nests_none(capsys):
     net = nn.Linear(2, 1)
     optimizer, loader = torch.optim.SGD(net.parameters(), lr=0.1), DataLoader(torch.randn(8, 2), 2)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net, optimizer)
+    with joined(net, optimizer) as job:
         for step in itertools.islice(job.steps(loader, epochs=9), 3):
             for x in step:
                 net(x).square().mean().backward()
@@ -199,8 +192,7 @@ def test_gradients_that_differ_when_a_batch_is_computed_again_are_refused_by_nam
 
 def test_one_process_gets_each_batch_once_and_what_it_collects():
     net, seen = nn.Linear(2, 1), []
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net)
+    with joined(net) as job:
         for step in job.steps(DataLoader(torch.arange(12.0).view(6, 2), 2), batches_per_step=2):
             for _ in range(2):  # another pass begins anew
                 for x in step:
@@ -225,8 +217,7 @@ def test_embeddings_with_max_norm_train_as_in_plain_torch():
             (net(batch).square().mean() / 2).backward()
         optimizer.step()
     ours, optimizer = make()
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(ours, optimizer)
+    with joined(ours, optimizer) as job:
         for step in job.steps(DataLoader(ids, 4), batches_per_step=2):
             for batch in step:
                 ours(batch).square().mean().backward()

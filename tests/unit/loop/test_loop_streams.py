@@ -6,12 +6,12 @@ from itertools import accumulate, chain, pairwise, zip_longest
 
 import pytest
 import torch
+from support.alone import joined
 from support.combinations import slow
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
-import elaswave
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches, SeededBatches
 from elaswave.script.data.interleaved import ProcessReader
@@ -267,8 +267,7 @@ def test_a_run_that_has_begun_with_lanes_keeps_them_also_with_another_seed():
 )
 def test_lanes_that_repeat_samples_before_others_have_ended_say_so_once(sizes, steps, told, capsys):
     net = nn.Linear(1, 1)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net)
+    with joined(net) as job:
         for step in job.steps(DataLoader(in_files(*sizes), 2), batches_per_step=2, steps=steps):
             for batch in step:
                 net(batch["a"].float()[:, None]).mean().backward()
@@ -286,8 +285,7 @@ def train(loader, state=None, stop=None, **length):
         net.load_state_dict(state["net"])
         optimizer.load_state_dict(state["optimizer"])
         loader.load_state_dict(state["loader"])
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net, optimizer)
+    with joined(net, optimizer) as job:
         for step in job.steps(loader, batches_per_step=2, **length):
             for x in step:
                 (net(x[0].float().unsqueeze(1) / 30) - x[1]).square().mean().backward()

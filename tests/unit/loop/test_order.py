@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 import torch
 from accelerate.data_loader import SeedableRandomSampler
+from support.alone import joined
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler, Sampler, SequentialSampler, WeightedRandomSampler
 from torch.utils.data._utils import fetch
 
-import elaswave
 from elaswave.base.log import warn_once
 from elaswave.errors import ConfigError
 from elaswave.script.data import order, permutations
@@ -33,8 +33,7 @@ class Untold(Sampler):
 def steps_of(sampler, **sizes):
     """Epoch, whether it ends, and batches of each step."""
     steps = []
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(nn.Linear(1, 1))
+    with joined(nn.Linear(1, 1)) as job:
         for step in job.steps(DataLoader(range(100), 4, sampler=sampler), batches_per_step=3, **sizes):
             steps.append((step.epoch, step.ends_epoch, [batch.tolist() for batch in step]))
             random.random()
@@ -116,8 +115,7 @@ def test_a_long_epoch_goes_back_to_a_batch_that_it_has_forgotten():
 
 def test_an_endless_evaluation_is_refused(small_pieces):
     small_pieces()
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(nn.Linear(1, 1))
+    with joined(nn.Linear(1, 1)) as job:
         for step in job.steps(DataLoader(range(4), 4)):
             list(step)
             with pytest.raises(ConfigError, match="endless"):

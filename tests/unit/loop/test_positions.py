@@ -4,6 +4,7 @@ import random
 
 import pytest
 import torch
+from support.alone import joined
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
@@ -41,8 +42,7 @@ class Images(Dataset):
 def test_loader_processes_see_what_the_script_changes_between_epochs(persistent):
     data, net, seen = Images(), nn.Linear(1, 1), []
     loader = DataLoader(data, 2, num_workers=1, persistent_workers=persistent)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net)
+    with joined(net) as job:
         for step in job.steps(loader, batches_per_step=2, epochs=3):
             for (x,) in step:
                 net(x).mean().backward()
@@ -118,8 +118,7 @@ def test_code_before_the_batches_draws_what_belongs_to_the_step():
     net, drawn = nn.Linear(1, 1), []
     loader = DataLoader(TensorDataset(torch.ones(4, 1)))
     for noise in (0, 3):
-        with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-            job.keep(net)
+        with joined(net) as job:
             for step in job.steps(loader):
                 drawn.append((random.random(), float(torch.rand(()))))
                 for (x,) in step:
@@ -131,8 +130,7 @@ def test_code_before_the_batches_draws_what_belongs_to_the_step():
 
 def test_a_script_can_ask_for_the_number_of_steps():
     net = nn.Linear(1, 1)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net)
+    with joined(net) as job:
         loader = DataLoader(TensorDataset(torch.ones(10, 1)))
         steps = job.steps(loader, batches_per_step=4, epochs=2)
         assert len(steps) == 6

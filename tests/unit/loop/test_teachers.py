@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 import pytest
 import torch
+from support.alone import joined
 from torch import nn
 from torch.utils.data import DataLoader
 
-import elaswave
 from elaswave.errors import ConfigError
 
 
@@ -25,8 +25,7 @@ class Pair(nn.Module):
 def train(net: Pair, change: Callable[[int], object], *, evaluates: bool = False) -> None:
     """Two steps of three batches; `change` gets the number of each, or -1 in the evaluation before a step."""
     loader = DataLoader(torch.ones(6, 2), 1)
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(net, torch.optim.SGD(net.student.parameters()))
+    with joined(net, torch.optim.SGD(net.student.parameters())) as job:
         for step in job.steps(loader, batches_per_step=3):
             for _ in job.share(loader) if evaluates else ():
                 change(-1)
