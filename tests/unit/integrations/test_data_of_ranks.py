@@ -1,7 +1,6 @@
 """A batch is loaded as its rank would load it, and fits the collectives of ranks with other numbers of rows."""
 
 import json
-import warnings
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -16,6 +15,7 @@ from elaswave.integrations.interface.uneven_rows import gradient_for, with_rows_
 from elaswave.run.run_folder import mark_begun
 from elaswave.script.legacy import corrections
 
+pytestmark = pytest.mark.filterwarnings("ignore")
 accelerate = Lazy("accelerate")
 datasets, elastic = Lazy("datasets"), Lazy("elaswave.integrations.transformers")
 
@@ -23,8 +23,6 @@ datasets, elastic = Lazy("datasets"), Lazy("elaswave.integrations.transformers")
 @pytest.fixture(autouse=True)
 def three_ranks(monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "3")
-    with warnings.catch_warnings(action="ignore"):
-        yield
 
 
 class Counter(torch.nn.Module):

@@ -16,6 +16,7 @@ from elaswave.errors import ConfigError
 
 TOTAL, MICRO, STEPS = "train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"
 ADAM = {"optimizer": {"type": "AdamW", "params": {"lr": 0.01}}}
+BATCH = Batch(train_batch_size=12, micro_batch_size=2)
 
 
 @pytest.mark.parametrize(
@@ -64,14 +65,13 @@ def test_the_trainer_gets_the_same_settings():
         "pipeline": {"stages": 2},
         "steps_per_print": 10,
     }
-    config = load(None, overrides_for(settings, Batch(train_batch_size=12, micro_batch_size=2)))
+    config = load(None, overrides_for(settings, BATCH))
     assert (config.training.train_batch_size, config.training.clip_norm, config.training.precision) == (12, 0.5, "bf16")
     assert (config.optimizer.lr, config.optimizer.beta2, config.optimizer.decay) == (0.01, 0.999, "all")
     assert config.optimizer.scheduler == "deepspeed.runtime.lr_schedules:WarmupLR"
     assert config.optimizer.scheduler_options == {"warmup_num_steps": 5}
     assert config.parallelism.stages == 2
-    batch = Batch(train_batch_size=12, micro_batch_size=2)
-    assert overrides_for({**ADAM, "gradient_clipping": None, "scheduler": None}, batch) == overrides_for(ADAM, batch)
+    assert overrides_for({**ADAM, "gradient_clipping": None, "scheduler": None}, BATCH) == overrides_for(ADAM, BATCH)
 
 
 @pytest.mark.parametrize(
@@ -94,19 +94,18 @@ def test_the_trainer_gets_the_same_settings():
 )
 def test_what_the_trainer_does_not_do_is_refused_by_name(block, key):
     with pytest.raises(ConfigError) as caught:
-        overrides_for({**ADAM, **block}, Batch(train_batch_size=12, micro_batch_size=2))
+        overrides_for({**ADAM, **block}, BATCH)
     assert caught.value.key == key
 
 
 def test_a_pipeline_clips_by_default_and_needs_no_monitor():
-    overrides = overrides_for({**ADAM, "wandb": {"enabled": True}}, Batch(train_batch_size=12, micro_batch_size=2))
+    overrides = overrides_for({**ADAM, "wandb": {"enabled": True}}, BATCH)
     assert "--training.clip_norm=1.0" in overrides
 
 
 def test_asking_for_the_usual_bias_correction_changes_nothing():
-    batch = Batch(train_batch_size=12, micro_batch_size=2)
     plain, asked = ({"optimizer": {"type": "Adam", "params": params}} for params in ({}, {"bias_correction": True}))
-    assert overrides_for(asked, batch) == overrides_for(plain, batch)
+    assert overrides_for(asked, BATCH) == overrides_for(plain, BATCH)
 
 
 def test_an_engine_is_elastic_with_zero_1_and_2():

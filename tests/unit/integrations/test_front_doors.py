@@ -2,7 +2,6 @@
 
 import json
 import os
-import warnings
 from typing import Any
 
 import pytest
@@ -21,6 +20,7 @@ from elaswave.job import Job
 from elaswave.script.loop import evaluation
 from elaswave.state.checkpoint.lease import NotOwner
 
+pytestmark = pytest.mark.filterwarnings("ignore")
 accelerate, transformers = Lazy("accelerate"), Lazy("transformers")
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
 lightning, callbacks, peft = Lazy("lightning"), Lazy("lightning.pytorch.callbacks"), Lazy("peft")
@@ -29,6 +29,7 @@ elastic_accelerate, elastic_lightning, elastic_transformers = (
 )
 SMALL = {"n_positions": 16, "n_embd": 16, "n_layer": 1, "n_head": 2}
 BERT = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 32}
+ARGUMENTS = {"learning_rate": 1e-2, "logging_steps": 1, "report_to": [], "use_cpu": True, "disable_tqdm": True}
 
 
 @pytest.fixture
@@ -40,13 +41,6 @@ def runs(monkeypatch):
     found = {"wandb": "first"}
     monkeypatch.setattr("elaswave.script.loop.trackers.open_run_ids", lambda: dict(found))
     return found
-
-
-@pytest.fixture(autouse=True)
-def quiet():
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        yield
 
 
 def weights(model: nn.Module) -> torch.Tensor:
@@ -97,18 +91,8 @@ def test_transformers(make, accumulate, default_dtype, tmp_path):
     for kind in (transformers.Trainer, elastic_transformers.Trainer):
         torch.manual_seed(0)
         model = make()
-        arguments = transformers.TrainingArguments(
-            str(tmp_path),
-            per_device_train_batch_size=4,
-            gradient_accumulation_steps=accumulate,
-            num_train_epochs=2,
-            learning_rate=1e-2,
-            logging_steps=1,
-            save_strategy="no",
-            report_to=[],
-            use_cpu=True,
-            disable_tqdm=True,
-        )
+        sizes = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": accumulate, "num_train_epochs": 2}
+        arguments = transformers.TrainingArguments(str(tmp_path), save_strategy="no", **sizes, **ARGUMENTS)
         trainer = kind(model, arguments, train_dataset=data)
         trainer.train()
         found.append(weights(model))
@@ -125,9 +109,8 @@ def test_transformers_resumes_with_the_same_bits(tmp_path, monkeypatch, runs):
         monkeypatch.setenv("ELASWAVE_WORKERS", workers)
         transformers.set_seed(0)
         model = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=32, **SMALL))
-        more = {"learning_rate": 1e-2, "logging_steps": 1, "report_to": [], "use_cpu": True, "disable_tqdm": True}
         arguments = transformers.TrainingArguments(
-            str(tmp_path), per_device_train_batch_size=2, num_train_epochs=3, save_steps=4, **more
+            str(tmp_path), per_device_train_batch_size=2, num_train_epochs=3, save_steps=4, **ARGUMENTS
         )
         trainer = elastic_transformers.Trainer(model, arguments, train_dataset=[text(index) for index in range(31)])
         trainer.train(resume_from_checkpoint=str(tmp_path / "checkpoint-8") if resume else None)
@@ -431,10 +414,8 @@ def test_a_lightning_job_may_go_on_from_the_checkpoint_of_its_first_fit(tmp_path
     found = []
     with launched.join(3) as job:
         for path in (None, tmp_path / "epoch=1-step=12.ckpt"):
-            module, saved = (
-                lightning_module(),
-                callbacks.ModelCheckpoint(tmp_path, every_n_train_steps=4, save_top_k=-1),
-            )
+            module = lightning_module()
+            saved = callbacks.ModelCheckpoint(tmp_path, every_n_train_steps=4, save_top_k=-1)
             one = trainer(elastic_lightning.TrainerStrategy(job=job), callbacks=[saved], enable_checkpointing=True)
             one.fit(module, DataLoader(data(), 4, shuffle=True), ckpt_path=path)
             found.append(weights(module))
@@ -618,22 +599,12 @@ def test_a_superseded_trainer_neither_saves_nor_deletes(tmp_path):
 
 
 def test_a_superseded_trainer_of_lightning_neither_saves_nor_deletes(tmp_path):
-    class Superseded(lightning.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.net = net()
-
-        def training_step(self, batch):
-            return cross_entropy(self.net(batch[0]), batch[1])
-
-        def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), lr=0.1)
-
+    class Superseded:
         def on_train_batch_end(self, *_):
             (tmp_path / ".out.elaswave-owner/2-another").touch()
 
     saving = callbacks.ModelCheckpoint(tmp_path / "out", every_n_train_steps=1)
     trainer = lightning.Trainer(strategy=elastic_lightning.NAME, max_steps=3, logger=False, callbacks=saving)
     with pytest.raises(NotOwner):
-        trainer.fit(Superseded(), DataLoader(data(), 16))
+        trainer.fit(lightning_module(Superseded), DataLoader(data(), 16))
     assert os.listdir(tmp_path / "out") == ["epoch=0-step=1.ckpt"]

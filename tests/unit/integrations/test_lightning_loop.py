@@ -1,6 +1,5 @@
 """Lightning's Trainer runs its own loop over accumulated batches, and what needs a whole step waits for its end."""
 
-import warnings
 from datetime import timedelta
 from functools import partial
 
@@ -14,6 +13,7 @@ from elaswave.errors import NotElastic
 from elaswave.integrations.interface import launched
 from elaswave.script.legacy import corrections
 
+pytestmark = pytest.mark.filterwarnings("ignore")
 lightning = Lazy("lightning")
 callbacks = Lazy("lightning.pytorch.callbacks")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
@@ -30,8 +30,7 @@ class Stream(IterableDataset):
 def told(monkeypatch):
     lines = []
     monkeypatch.setattr(launched.world, "tell", lines.append)
-    with warnings.catch_warnings(action="ignore"):
-        yield lines
+    return lines
 
 
 def fit(*mixins, data=SAMPLES, resume=None, optimizer=partial(torch.optim.SGD, lr=0.01), **options):

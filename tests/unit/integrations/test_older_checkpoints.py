@@ -2,7 +2,6 @@
 
 import json
 import random
-import warnings
 from contextlib import contextmanager
 from functools import partial
 from unittest import mock
@@ -22,6 +21,7 @@ from elaswave.script.legacy import corrections
 from elaswave.script.loop.kind import LoopKind
 from elaswave.state.checkpoint import folders
 
+pytestmark = pytest.mark.filterwarnings("ignore")
 lightning = Lazy("lightning")
 elastic_lightning = Lazy("elaswave.integrations.lightning")
 elastic_accelerate = Lazy("elaswave.integrations.accelerate")
@@ -37,8 +37,6 @@ SAMPLES = [*range(24)]
 @pytest.fixture(autouse=True)
 def two_workers(monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
-    with warnings.catch_warnings(action="ignore"):
-        yield
 
 
 def in_order(batch):

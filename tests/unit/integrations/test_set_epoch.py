@@ -1,18 +1,18 @@
 """A data set's `set_epoch` is called as its framework calls it, also after a resume."""
 
 import json
-import warnings
 
 import pytest
 import torch
+from support.alone import joined
 from support.lazy import Lazy
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, SequentialSampler
 
-import elaswave
 from elaswave.integrations.interface import launched
 from elaswave.script.legacy import corrections
 
+pytestmark = pytest.mark.filterwarnings("ignore")
 stock_loaders = Lazy("accelerate.data_loader")
 accelerate, lightning = Lazy("accelerate"), Lazy("lightning")
 data_parallel = Lazy("elaswave.integrations.interface.data_parallel")
@@ -25,8 +25,6 @@ UNSET = -1
 @pytest.fixture(autouse=True)
 def two_workers(monkeypatch):
     monkeypatch.setenv("ELASWAVE_WORKERS", "2")
-    with warnings.catch_warnings(action="ignore"):
-        yield
 
 
 class Epochs(Dataset):
@@ -199,8 +197,7 @@ def test_fabric_leaves_it_to_the_script(data):
 def test_an_own_loop_tells_only_a_stream_its_passes(data, expected):
     data = data()
     model = Model()
-    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
-        job.keep(model)
+    with joined(model) as job:
         for step in job.steps(DataLoader(data), batches_per_step=2, steps=4):
             for batch in step:
                 model(**batch)["loss"].backward()

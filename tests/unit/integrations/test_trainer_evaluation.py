@@ -14,10 +14,8 @@ from elaswave.integrations.trainer.attributes import mark_attributes
 from elaswave.script.loop import passes
 
 transformers, data_loader = Lazy("transformers"), Lazy("accelerate.data_loader")
-elastic, evaluation_data = (
-    Lazy("elaswave.integrations.transformers"),
-    Lazy("elaswave.integrations.trainer.evaluation_data"),
-)
+elastic = Lazy("elaswave.integrations.transformers")
+evaluation_data = Lazy("elaswave.integrations.trainer.evaluation_data")
 RANKS = 3
 
 

@@ -4,7 +4,6 @@ import json
 import os
 import random
 import re
-import warnings
 from collections import Counter
 from unittest import mock
 
@@ -18,17 +17,14 @@ from support.lazy import Lazy, needs
 from elaswave.base.log import Notices, log
 from elaswave.errors import ConfigError
 
-pytestmark = needs("dev", "trl", "peft")
+pytestmark = [needs("dev", "trl", "peft"), pytest.mark.filterwarnings("ignore")]
 script, door, datasets = Lazy("support.trl_script"), Lazy("elaswave.integrations.transformers"), Lazy("datasets")
 COMPARABLE = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "dropout": 0.0}
 
 
 @pytest.fixture(autouse=True)
-def quiet(tmp_path, monkeypatch):
+def in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        yield
 
 
 @pytest.fixture

@@ -1,12 +1,13 @@
 """Gradients of any size: a job's weights are those of a plain loop of torch, as closely as float32 allows."""
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import pytest
 import torch
+from support.events import Memory
 from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
@@ -29,20 +30,6 @@ class Steps(IterableDataset):
 
     def __iter__(self):
         return zip(self.x, self.y, strict=True)
-
-
-class Again:
-    """Takes note of the steps that are computed again."""
-
-    def __init__(self) -> None:
-        self.steps: list[int] = []
-
-    def emit(self, event: Mapping[str, Any]) -> None:
-        if event["kind"] == Kind.SCALES:
-            self.steps.append(event["step"])
-
-    def close(self) -> None:
-        """Nothing is open."""
 
 
 def made(width: int = WIDTH, outputs: int = 1) -> list[nn.Module]:
@@ -73,13 +60,13 @@ def trained(
 ) -> list[int]:
     """Train the layers in a job; returns the steps that were computed again."""
     settings = {"steps": STEPS, "train_batch_size": BATCH, "micro_batch_size": 2, "clip_norm": 0.0, **training}
-    again = Again()
-    with connect_job(Config.model_validate({"training": settings}), recorder=Recorder((again,))) as job:
+    sink = Memory()
+    with connect_job(Config.model_validate({"training": settings}), recorder=Recorder((sink,))) as job:
         model = job.pipeline(layers, Steps(x, y), loss=loss)
         schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=partial(rate, sizes=sizes))
         optimizer = job.shard(partial(torch.optim.SGD, lr=lr), model, schedule=schedule)
         run_attempts(job, model, optimizer)
-    return again.steps
+    return [event["step"] for event in sink.events if event["kind"] == Kind.SCALES]
 
 
 def check(own: list[nn.Module], before: list[nn.Module], wanted: nn.Module) -> None:

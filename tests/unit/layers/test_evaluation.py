@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from support.events import Memory
 from support.huggingface import save_config
 from torch import nn
 
@@ -16,23 +17,17 @@ from elaswave.train import train
 SMALL = ["--training.steps=3", "--training.train_batch_size=4", "--model.sequence_length=16", "--data.held_out=7"]
 
 
-class Events(list):
-    emit = list.append
-
-    def close(self): ...
-
-
 def evaluations_of(words, monkeypatch):
     """Return the events of the evaluations, after checking that the steps are those of a run without any."""
-    runs = Events(), Events()
+    runs = Memory(), Memory()
     config = load(None, [*SMALL, "--data.evaluate_every_steps=1", *words])
     train(config, recorder=Recorder((runs[0],)))
     monkeypatch.delenv("ELASWAVE_RUN_FOLDER", raising=False)
     monkeypatch.setattr(Evaluation, "run_if_due", lambda self: False)
     train(config, recorder=Recorder((runs[1],)))
-    digests = [[event["digest"] for event in run if event["kind"] == "step_committed"] for run in runs]
+    digests = [[event["digest"] for event in run.events if event["kind"] == "step_committed"] for run in runs]
     assert digests[0] == digests[1] != []
-    return [event for event in runs[0] if event["kind"] == "held_out"]
+    return [event for event in runs[0].events if event["kind"] == "held_out"]
 
 
 def test_the_figures_are_those_of_transformers_for_the_end_of_the_text(tmp_path, monkeypatch):

@@ -30,16 +30,14 @@ class Arrival:
     def local_copies(self) -> list[Callable[[], object]]:
         return [lambda: self._log.append(f"keep {self._name}")]
 
-    def poll(self) -> None:
-        if self._lost:
-            raise PeerLost(9)
-
     def send(self) -> None:
         self._log.append(f"send {self._name}")
 
     def wait(self) -> None:
         if self._lost:
             raise PeerLost(9)
+
+    poll = wait
 
     def unpack(self) -> None:
         self._log.append(f"take {self._name}")
@@ -68,6 +66,11 @@ class Held:
 
 
 @pytest.fixture
+def log() -> list[str]:
+    return []
+
+
+@pytest.fixture
 def thread():
     with make_thread() as one:
         yield one
@@ -91,8 +94,7 @@ def go_on_until(moving: Migration, log: list[str], last: str) -> None:
         moving.progress()
 
 
-def test_what_has_not_arrived_is_not_waited_for_between_operations(thread):
-    log: list[str] = []
+def test_what_has_not_arrived_is_not_waited_for_between_operations(thread, log):
     shards = Arrival(log, "shards")
     moving = migration(log, thread, shards=shards)
     moving.progress()
@@ -107,8 +109,7 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread):
     assert moving.is_pending, "only a vote proves that all shards are there"
 
 
-def test_what_needs_no_packing_is_sent_without_the_background_thread(thread):
-    log: list[str] = []
+def test_what_needs_no_packing_is_sent_without_the_background_thread(thread, log):
     shards = Arrival(log, "shards")
     shards.is_contiguous = True
     thread.shutdown()
@@ -125,8 +126,7 @@ def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
     assert moving._new_shards.memory.tolist() == [0.0] * 4
 
 
-def test_it_arrives_once(thread):
-    log: list[str] = []
+def test_it_arrives_once(thread, log):
     moving = migration(log, thread, shards=Arrival(log, "shards"))
     moving.progress()
     for _ in range(2):
@@ -136,8 +136,7 @@ def test_it_arrives_once(thread):
     assert log[-3:] == TAKEN
 
 
-def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread):
-    log: list[str] = []
+def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread, log):
     moving = migration(log, thread)
     moving.await_shard()
     moving.finish()
@@ -145,8 +144,7 @@ def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread):
     assert moving.waited_s > 0
 
 
-def test_a_layout_that_was_filled_at_once_is_only_copied(thread):
-    log: list[str] = []
+def test_a_layout_that_was_filled_at_once_is_only_copied(thread, log):
     moving = migration(log, thread)
     moving.progress()
     moving.progress()
@@ -155,8 +153,7 @@ def test_a_layout_that_was_filled_at_once_is_only_copied(thread):
     assert moving.bytes_received == 0
 
 
-def test_after_a_loss_nothing_has_arrived(thread):
-    log: list[str] = []
+def test_after_a_loss_nothing_has_arrived(thread, log):
     moving = migration(log, thread, shards=Arrival(log, "shards", lost=True))
     moving.progress()
     with pytest.raises(PeerLost):
@@ -166,12 +163,10 @@ def test_after_a_loss_nothing_has_arrived(thread):
     assert (moving.digest, moving.is_pending) == (0, True)
 
 
-def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread):
-    log: list[str] = []
+def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread, log):
     moving = migration(log, thread, sums=Arrival(log, "sums"), extra=torch.tensor([1, 2]))
     assert moving.bytes_received == 100
     taken = moving.take_sums()
-    assert taken is not None
     assert taken.tolist() == [1, 2]
     assert moving.take_sums() is None
     assert log == ["take sums"]

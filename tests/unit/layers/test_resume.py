@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,16 +13,6 @@ from elaswave.engines.layers.engine import OpenStep
 from elaswave.engines.layers.sharded_state import ShardedState
 
 
-class Sums:
-    """Counts how often everything was forgotten."""
-
-    def __init__(self) -> None:
-        self.begun = 0
-
-    def begin(self) -> None:
-        self.begun += 1
-
-
 def state_of(held: Any, before: Any) -> ShardedState:
     state = ShardedState(Snapshot())
     state._current, state._previous = held, before
@@ -30,7 +21,7 @@ def state_of(held: Any, before: Any) -> ShardedState:
 
 def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     """The part of a job that goes on; writes down what it announces, binds and takes up."""
-    sums = Sums()
+    sums = SimpleNamespace(begin=Mock())
     job: Any = SimpleNamespace(
         step=step,
         sums=sums,
@@ -109,9 +100,9 @@ def test_the_layout_that_the_state_comes_from_is_kept():
 @pytest.mark.parametrize("discards_sums", [False, True])
 def test_sums_are_kept_into_the_next_attempt_unless_they_do_not_count(discards_sums: bool):
     job = job_of(2, layout(whole=True))
-    assert (job.sums.begun, job.measured) == (1, [True]), "the attempt that the fault has ended"
+    assert (job.sums.begin.call_count, job.measured) == (1, [True]), "the attempt that the fault has ended"
     resume(job, 2, discards_sums=discards_sums)
     job.open_step.begin(job.stage)
-    assert job.sums.begun == 1 + discards_sums
+    assert job.sums.begin.call_count == 1 + discards_sums
     assert job.measured[1:] == [discards_sums], "what is left of a step tells nothing about a whole one"
     assert job.open_step.is_computing

@@ -199,8 +199,6 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
         held: Any = SimpleNamespace(layout=layout, index=index)
         arriving.append(send_sums_to_owners(stage, network.groups[index], held, has, 9))
     for index, (remap, extra) in enumerate(arriving):
-        assert remap is not None
-        assert extra is not None
         remap.finish()
         flat = torch.cat([expected[unit] for unit in range(len(sizes))])
         assert flat.numel() == bounds[-1][1]

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,16 +21,9 @@ class Held:
     def __init__(self, number: int, *, whole: bool = False, copies: int = 0) -> None:
         self.layout_number, self.is_proved, self.index = number, whole, 0
         self.digests: dict[int, tuple[int, ...]] = {}
-        self.committed = self.settled = 0
         self._copies = copies
-        self.optimizer = SimpleNamespace(commit=self._commit)
-        self.pool = SimpleNamespace(stop_transfer=self._settle)
-
-    def _commit(self) -> None:
-        self.committed += 1
-
-    def _settle(self) -> None:
-        self.settled += 1
+        self.optimizer = SimpleNamespace(commit=Mock())
+        self.pool = SimpleNamespace(stop_transfer=Mock())
 
     def record_digests(self, version: int, digests: Any) -> None:
         self.digests[version] = tuple(digests)
@@ -38,21 +32,11 @@ class Held:
         return list(range(self._copies))
 
 
-class Moving:
-    """A migration that is done, or is not."""
-
-    def __init__(self, *, pending: bool) -> None:
-        self.is_pending, self.digest, self.abandoned = pending, ARRIVED, False
-
-    def abandon(self) -> None:
-        self.abandoned = True
-
-
 def entered(
     state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0, source: Any = None
 ) -> tuple[Any, Any]:
     held: Any = Held(number, whole=not pending, copies=copies)
-    moving: Any = Moving(pending=pending)
+    moving: Any = SimpleNamespace(is_pending=pending, digest=ARRIVED, abandon=Mock())
     state.enter(held, moving, combine(DIGESTS), UNITS, source)
     if not pending:
         held.record_digests(STEP, DIGESTS)
@@ -117,11 +101,11 @@ def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here:
     third, moving = entered(state, 7, source=first)
     assert state.kept_shards() == [third, first]
     state.release()
-    assert moving.abandoned
-    assert (first.settled, second.settled, third.settled) == (1, 0, 1)
+    assert moving.abandon.called
+    assert [held.pool.stop_transfer.call_count for held in (first, second, third)] == [1, 0, 1]
     assert state.commit(STEP + 1, [(1 << 64) - 1, 4], [4, 6]) == combine(((1 << 64) - 1, 4))
     assert state.kept_shards() == [third]
-    assert third.committed == 1
+    assert third.optimizer.commit.call_count == 1
     assert state.weight_digests == (4, 6)
 
 

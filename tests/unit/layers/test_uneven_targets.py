@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 import torch
+from support.events import Memory
 from support.optimizing import run_attempts
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
@@ -60,31 +61,19 @@ def modules(last=nn.Linear):
     return nn.Sequential(nn.Embedding(WORDS, 8), nn.Linear(8, 8), nn.Tanh(), last(8, WORDS))
 
 
-class Events:
-    def __init__(self):
-        self.steps = []
-
-    def emit(self, event):
-        if event["kind"] == Kind.STEP_COMMITTED:
-            self.steps.append(event)
-
-    def close(self):
-        pass
-
-
 def train(net, loss, *, clip=0.0, data=None, make=partial(torch.optim.SGD, lr=0.5), micro_batch_size=2):
     """Events of all steps; the modules have the weights of the last one."""
     sizes = {"steps": STEPS, "train_batch_size": BATCH, "micro_batch_size": micro_batch_size, "clip_norm": clip}
     config = Config.model_validate(
         {"training": sizes, "optimizer": {"warmup_steps": 0, "schedule": "constant", "lr": 0.5}}
     )
-    events = Events()
-    with connect_job(config, recorder=Recorder((events,))) as job:
+    sink = Memory()
+    with connect_job(config, recorder=Recorder((sink,))) as job:
         model = job.pipeline(net, data or Sentences(), loss=loss)
         optimizer = job.shard(make, model)
         run_attempts(job, model, optimizer)
         model.hand_back()
-    return events.steps
+    return [event for event in sink.events if event["kind"] == Kind.STEP_COMMITTED]
 
 
 def in_plain_torch(net, mean, clip):

@@ -196,7 +196,6 @@ def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shar
     )
     stage = stage_with_embeddings({}, held)
     shard = adjusted_shard(stage, holding, vote)
-    assert shard is not None
     norms = [1.0 if row in expected_rows else 5.0 for row in range(num_rows)]
     assert shard.view(-1, 2).norm(dim=1).tolist() == pytest.approx(norms)
     assert master.tolist() == [3.0, 4.0] * num_rows, "the step may still be given up"

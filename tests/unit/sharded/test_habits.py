@@ -1,5 +1,7 @@
 """What scripts do with a sharded model gives torch's result, or is refused by name; in one process."""
 
+from contextlib import contextmanager
+
 import pytest
 import torch
 import torch.distributed as dist
@@ -44,9 +46,10 @@ def train(job, model, optimizer, *, in_batch=lambda: None, in_step=lambda step: 
         optimizer.step()
 
 
-def refused(match, run):
+@contextmanager
+def refused(match):
     with pytest.raises(ConfigError, match=match), ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
-        run(job)
+        yield job
 
 
 @pytest.mark.parametrize(
@@ -61,23 +64,19 @@ def refused(match, run):
     ],
 )
 def test_what_one_batch_can_not_do_is_refused(habit, match):
-    def run(job):
+    with refused(match) as job:
         model, optimizer = make()
         train(job, model, optimizer, in_batch=lambda: habit(model))
 
-    refused(match, run)
-
 
 def test_a_penalty_on_the_rows_is_refused():
-    def run(job):
+    with refused("compute that in forward") as job:
         model, optimizer = make()
         job.keep(model, optimizer)
         for step in job.steps(DataLoader(DATA, 4)):
             for (x,) in step:
                 penalty = model.bias.full_tensor().square().sum()
                 (model(x).mean() + penalty).backward()
-
-    refused("compute that in forward", run)
 
 
 @pytest.mark.parametrize(("reduces", "match"), [(False, "return its to_local"), (True, "compute it of to_local")])
@@ -87,13 +86,11 @@ def test_with_dp_mesh_dims_a_mean_over_the_batches_of_all_workers_is_refused(red
             output = super().forward(DTensor.from_local(x, self.weight.device_mesh, [Shard(0)]))
             return output.mean().to_local() if reduces else output
 
-    def run(job):
+    with refused(match) as job:
         mesh = job.mesh()["dp"]
         model = distribute_module(Spanning(9, 5), mesh)
         fully_shard(model, mesh=mesh, dp_mesh_dims=DataParallelMeshDims(shard="dp"))
         train(job, model, torch.optim.AdamW(model.parameters()))
-
-    refused(match, run)
 
 
 def test_a_checkpoint_has_the_parameters_and_not_what_hooks_compute_of_them(job, tmp_path):
@@ -126,12 +123,10 @@ def test_the_state_of_fsdp_is_none_of_the_values_of_the_script(job):
 
 
 def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
-    def run(job):
+    with refused(r"shape \(5, 9\).* give that to job\.keep") as job:
         model, optimizer = make()
         average = model.weight.detach().clone()
         train(job, model, optimizer, in_step=lambda step: average.lerp_(model.weight.detach(), 0.1))
-
-    refused(r"shape \(5, 9\).* give that to job\.keep", run)
 
 
 def test_one_that_begins_later_is_named_but_ends_no_training(job, capsys):
@@ -177,7 +172,7 @@ def test_an_optimizer_that_torch_has_saved_whole_is_loaded_again(job):
 
 
 def test_a_gathered_parameter_is_whole_and_takes_no_gradient():
-    def run(job):
+    with refused("would lose the gradient of a gathered parameter") as job:
         model, optimizer = make()
 
         def use(step):
@@ -187,8 +182,6 @@ def test_a_gathered_parameter_is_whole_and_takes_no_gradient():
                 model.weight.sum().backward()
 
         train(job, model, optimizer, in_step=use)
-
-    refused("would lose the gradient of a gathered parameter", run)
 
 
 def test_before_the_steps_workers_may_meet_but_not_communicate(job):
