@@ -13,10 +13,14 @@ from elaswave.state.rng import Streams, key_of
 SHAPE = (7, 5)
 
 
-def draw(samples, *, seed=1, step=1, layer=1, site=0, keep=0.9, shape=SHAPE):
+def selected(samples, step=1, seed=1):
     streams = Streams(seed)
     streams.select(step, samples)
-    return streams.mask(layer, site, (len(samples), *shape), keep)
+    return streams
+
+
+def draw(samples, *, seed=1, step=1, layer=1, site=0, keep=0.9, shape=SHAPE):
+    return selected(samples, step, seed).mask(layer, site, (len(samples), *shape), keep)
 
 
 @settings(deadline=None, max_examples=50)
@@ -28,8 +32,7 @@ def test_a_sample_draws_the_same_in_any_company(samples):
 
 
 def test_earlier_draws_do_not_matter():
-    streams = Streams(1)
-    streams.select(9, (4, 5, 6))
+    streams = selected((4, 5, 6), step=9)
     streams.mask(3, 1, (3, 1000), 0.5)
     streams.select(1, (2, 3))
     assert torch.equal(streams.mask(1, 0, (2, *SHAPE), 0.9), draw((2, 3)))
@@ -63,8 +66,7 @@ def masks_of_a_layer(streams):
 
 
 def test_each_draw_in_a_layer_has_its_own_mask_and_the_first_that_of_a_single_draw():
-    streams = Streams(1)
-    streams.select(1, (2, 3))
+    streams = selected((2, 3))
     masks = masks_of_a_layer(streams)
     assert not any(torch.equal(*pair) for pair in itertools.combinations(masks, 2))
     for site in (0, 1):
@@ -74,8 +76,7 @@ def test_each_draw_in_a_layer_has_its_own_mask_and_the_first_that_of_a_single_dr
 
 
 def test_only_a_single_draw_can_be_repeated_outside_of_its_layer():
-    streams = Streams(1)
-    streams.select(1, (2, 3))
+    streams = selected((2, 3))
     assert torch.equal(masks_of_a_layer(streams)[1], streams.mask(1, 1, (2, 256), 0.5))
     with pytest.raises(ConfigError, match=r"several times.*training\.activation_checkpointing"):
         streams.mask(1, 0, (2, 256), 0.5)
@@ -92,16 +93,12 @@ def test_an_older_training_reuses_its_first_mask():
 
 
 def test_rows_must_match_the_samples():
-    streams = Streams(1)
-    streams.select(1, (1, 2))
     with pytest.raises(ValueError, match="3 rows for 2 samples"):
-        streams.mask(0, 0, (3, 4), 0.9)
+        selected((1, 2)).mask(0, 0, (3, 4), 0.9)
 
 
 def normals(samples, step=1, layer=1, site=0):
-    streams = Streams(1)
-    streams.select(step, samples)
-    return streams.normals(layer, site, (len(samples), 3000))
+    return selected(samples, step).normals(layer, site, (len(samples), 3000))
 
 
 def test_noise_belongs_to_samples_too():
@@ -111,7 +108,5 @@ def test_noise_belongs_to_samples_too():
         assert not torch.equal(other[0], together[1])
     assert float(together.mean()) == pytest.approx(0, abs=0.05)
     assert float(together.std()) == pytest.approx(1, abs=0.05)
-    streams = Streams(1)
-    streams.select(1, (1, 2, 3))
     with pytest.raises(ValueError, match="1 rows for 3 samples"):
-        streams.normals(0, 0, (1, 4))
+        selected((1, 2, 3)).normals(0, 0, (1, 4))

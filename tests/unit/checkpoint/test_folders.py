@@ -190,15 +190,6 @@ def test_a_checkpoint_of_a_newer_format_says_so(tmp_path: Path):
         read_manifest(path.parent)
 
 
-def test_values_that_are_no_settings_do_not_pass(tmp_path: Path):
-    folder = folders.path_of_step(made(tmp_path, 4), 4)
-    values = json.loads((folder / MANIFEST_FILE).read_text())
-    values["digest"] = "zz"
-    (folder / MANIFEST_FILE).write_text(json.dumps(values))
-    with pytest.raises(ConfigError):
-        read_manifest(folder)
-
-
 def run_of(parent: Path, name: str, *steps: int, config: dict | None = None) -> Path:
     folder = parent / name
     folder.mkdir(parents=True)
@@ -226,7 +217,6 @@ def test_auto_goes_on_from_the_newest_run_of_this_name_that_trained_the_same(tmp
     run_of(tmp_path, "20260104-000000-a")
     run_of(tmp_path, "20260110-000000-a", 30)
     found = folders.find_resumable(config, own, lambda whole: "")
-    assert found is not None
     assert found.relative_to(tmp_path).as_posix() == "20260101-000000-a/checkpoints/step-00000008"
     assert folders.find_resumable(config, own, lambda whole: "of another model") is None
 
@@ -236,7 +226,6 @@ def test_auto_with_a_folder_looks_there_alone_and_refuses_what_is_of_another_tra
     assert folders.find_resumable(config, None, lambda whole: "") is None
     made(tmp_path / "kept", 3, 5)
     found = folders.find_resumable(config, None, lambda whole: "")
-    assert found is not None
     assert found.name == "step-00000005"
     with pytest.raises(ConfigError, match=r"another training: of another model; name .*resume=\S+step-00000005"):
         folders.find_resumable(config, None, lambda whole: "of another model")

@@ -74,7 +74,6 @@ def test_a_reader_that_went_away_is_no_traceback():
     child = subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
-    assert child.stdout is not None
     child.stdout.close()
     child.stdout = None
     _, err = child.communicate(timeout=30)

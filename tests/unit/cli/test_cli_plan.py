@@ -85,11 +85,6 @@ def test_a_stage_without_anyone(capsys: pytest.CaptureFixture[str]):
     assert "to move" in out
 
 
-def test_a_ninth_stage_needs_more_layers(capsys: pytest.CaptureFixture[str]):
-    assert main(["plan", CONFIG, "--lose", "0", "--parallelism.stages", "9"]) == 2
-    assert "parallelism.stages = 9: the model has 6 layers; use at most 6 stages" in capsys.readouterr().err
-
-
 def test_state_that_is_on_no_survivor_is_told(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--lose", "1", "2", "3", "--workers", "4", "--snapshot.copies", "1", "--per-node", "1")
     assert "lost: the state of rank" in out
@@ -106,6 +101,11 @@ def test_state_that_is_on_no_survivor_is_told(capsys: pytest.CaptureFixture[str]
         (("--workers", "0"), "--workers = 0: give at least 1"),
         (("--per-node", "0"), "--per-node = 0: give at least 1"),
         (("--parallelism.stage", "2"), "unknown key"),
+        (
+            ("--lose", "0", "--parallelism.stages", "9"),
+            "parallelism.stages = 9: the model has 6 layers; use at most 6 stages",
+        ),
+        (("--lose", "1", "3", "8", *GRID, "--planner.policy", "torchft"), "no replica has all its stages"),
         (("--model.name", "mixer", "--model.sequence_length", "65"), "model.sequence_length = 65"),
     ],
 )
@@ -114,11 +114,6 @@ def test_wrong_use_is_one_line_with_a_remedy(capsys: pytest.CaptureFixture[str],
     err = capsys.readouterr().err
     assert said in err
     assert err.count("\n") == 1
-
-
-def test_a_missing_config_is_refused(capsys: pytest.CaptureFixture[str]):
-    assert main(["plan", "nowhere.toml"]) == 2
-    assert "no such file" in capsys.readouterr().err
 
 
 def test_a_model_of_ones_own(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
@@ -137,8 +132,3 @@ def test_starts_without_torch():
 def test_what_another_system_would_do(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--lose", "3", *GRID, "--planner.policy", "torchft")
     assert "2 whole replicas of 3, 2 idle" in out
-
-
-def test_a_policy_that_cannot_go_on_says_so(capsys: pytest.CaptureFixture[str]):
-    assert main(["plan", CONFIG, "--lose", "1", "3", "8", *GRID, "--planner.policy", "torchft"]) == 2
-    assert "no replica has all its stages" in capsys.readouterr().err

@@ -1,18 +1,11 @@
 """Whether a loop was left by choice or by an error."""
 
 import sys
+from contextlib import nullcontext
 
 import pytest
 
 from elaswave.core.ending import is_left_by_choice
-
-
-class Block:
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        return False
 
 
 def numbers(found):
@@ -25,27 +18,27 @@ def numbers(found):
 
 def left_by_break(found):
     for _ in numbers(found):
-        with Block():
+        with nullcontext():
             break
 
 
 def left_by_return(found):
-    with Block():
+    with nullcontext():
         for number in numbers(found):
-            with Block():
+            with nullcontext():
                 return [number]
     return None
 
 
 def left_by_error(found):
-    with Block():
+    with nullcontext():
         for number in numbers(found):
             number.nothing()
 
 
 def left_by_error_in_a_block(found):
     for number in numbers(found):
-        with Block():
+        with nullcontext():
             raise ValueError(number)
 
 

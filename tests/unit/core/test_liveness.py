@@ -26,6 +26,14 @@ def test_patience_goes_by_what_steps_take_and_is_long_where_nobody_knows(steps_s
     assert patience_s(SETTINGS, steps_s, point) == expected_s
 
 
+def after_steps(*steps_s: float) -> tuple[Liveness, "Heard"]:
+    heard = Heard()
+    liveness = Liveness(SETTINGS, heard)
+    for seconds in steps_s:
+        liveness.note_step(seconds)
+    return liveness, heard
+
+
 def limits(heard: "Heard") -> list[float]:
     """The patience for each point, since the last call."""
     found, heard.said = [said[3] for said in heard.said], []
@@ -33,10 +41,7 @@ def limits(heard: "Heard") -> list[float]:
 
 
 def test_a_slow_batch_is_no_hang_where_its_time_is_not_known():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
-    for _ in range(2):
-        liveness.note_step(0.1)
+    liveness, heard = after_steps(0.1, 0.1)
     for shape in [4, 4, 2, 2, *range(5, 12), 99]:
         liveness.note_batch_shape(shape)
         liveness.note_point(4, StepPart.FORWARD)
@@ -46,10 +51,7 @@ def test_a_slow_batch_is_no_hang_where_its_time_is_not_known():
 
 
 def test_who_repeats_a_step_that_others_were_too_slow_for_gets_more_time():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
-    for _ in range(2):
-        liveness.note_step(0.1)
+    liveness, heard = after_steps(0.1, 0.1)
     for step in (4, 4, 4, 5):
         liveness.count_loss(min(step, 4))
         liveness.note_point(step, StepPart.FORWARD)
@@ -77,8 +79,7 @@ class Heard:
 
 
 def test_long_waits_are_told_with_those_that_are_waited_for():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
+    liveness, heard = after_steps()
     liveness.on_wait_ended()
     liveness.note_point(4, StepPart.REDUCE)
     liveness.on_waiting(["a"], "group world", 1.0)
@@ -99,10 +100,7 @@ def test_a_step_that_costs_members_again_and_again_ends_the_job():
 
 
 def test_other_layers_may_take_another_time():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
-    for _ in range(2):
-        liveness.note_step(0.1)
+    liveness, heard = after_steps(0.1, 0.1)
     liveness.note_point(4, StepPart.FORWARD)
     liveness.forget_step_times()
     liveness.note_point(4, StepPart.FORWARD)
@@ -118,17 +116,13 @@ def test_with_one_try_the_first_loss_ends_the_job_and_without_a_limit_none_does(
 
 
 def test_a_long_step_is_forgotten_after_some_short_ones():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
-    for seconds in [20.0, *[0.1] * REMEMBERED]:
-        liveness.note_step(seconds)
+    liveness, heard = after_steps(20.0, *[0.1] * REMEMBERED)
     liveness.note_point(4, StepPart.FORWARD)
     assert limits(heard) == [SETTINGS.hang_s]
 
 
 def test_every_wait_is_told_anew():
-    heard = Heard()
-    liveness = Liveness(SETTINGS, heard)
+    liveness, heard = after_steps()
     liveness.note_loading(4)
     for _ in range(2):
         liveness.on_waiting(["a"], "group world", 4.0)

@@ -120,8 +120,6 @@ def test_clocks_are_put_back_when_the_process_ends(sysfs: Path, end: str):
         text=True,
         start_new_session=True,
     )
-    assert setter.stdout is not None
-    assert setter.stdin is not None
     forked = int(setter.stdout.readline())
     assert limits(sysfs) == ["1200000", "1200000"]
     try:

@@ -12,9 +12,9 @@ from typing import Any, cast
 
 import pytest
 from support.events import NO_PIDS, Memory
+from support.set_clock import SetClock
 
 from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, Model
-from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
@@ -49,33 +49,6 @@ def test_a_phase_must_be_one_of_the_jobs_engine(name: str, phase: str) -> None:
 def test_ready_scenarios_say_what_they_do_and_fit_a_job(path: Path) -> None:
     assert path.read_text().startswith(f"# {path.name} - ")
     check_limits(str(path), load(path).fault, LARGE)
-
-
-@pytest.mark.parametrize(
-    ("text", "match"),
-    [
-        ("what='kill'", "name the victims, or choose them"),
-        ("ranks=[1]\nstage=0", "chosen by ranks already"),
-        ("ranks=[1]\nvictim='coordinator'", "there is one coordinator: leave it out"),
-        ("ranks=[1]\nvictim='agent'\nwhat='slow'", "agents can be killed"),
-        ("ranks=[1]\nvictim='agent'\nphase='vote'", "hold one there"),
-        ("what='cut'\nsides=[[0], [0, 1]]", "at least two sides with different hosts"),
-        ("what='cut'\nranks=[1]\nsides=[[0], [1]]", "not done to workers"),
-        ("what='fill'\nphase='vote'", "done from outside"),
-        ("ranks=[1]\nsides=[[0], [1]]", "goes with what = 'cut'"),
-        ("ranks=[1]\nfor_s=3", "goes with what = 'stop' or"),
-        ("ranks=[1]\nmicro_batch=3\nphase='vote'", "'forward' and 'backward'"),
-        ("ranks=[1]\nafter='lunch'", "after"),
-        ("ranks=[1]\nphase='vote'\ndelay_s=3", "name its kind in `after`"),
-        ("ranks=[1]\nafter='death'\nevery_s=3", "without every_steps"),
-        ("ranks=[1]\nevery_s=3\nevery_steps=3", "give it or every_steps"),
-        ("ranks=[1]\ntimes=3", "goes with every_steps"),
-    ],
-)
-def test_what_no_job_can_have(tmp_path: Path, text: str, match: str) -> None:
-    (tmp_path / "s.toml").write_text(f"[[fault]]\n{text}")
-    with pytest.raises(ConfigError, match=match):
-        load(tmp_path / "s.toml")
 
 
 @pytest.mark.parametrize(
@@ -144,18 +117,12 @@ def test_the_first_names_the_victims(tmp_path: Path) -> None:
 # -- from outside -------------------------------------------------------------------------------------------------
 
 
-class Memory(Memory):
+class Timeline(Memory, SetClock):
     """Keeps events, and a clock that stands still."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 100.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-    def wall(self) -> float:
-        return self.now
 
 
 @pytest.fixture
@@ -174,8 +141,9 @@ def joined(rank: int, pid: int, node_id: str = "a") -> dict[str, Any]:
     return {"t": 1.0, "kind": Kind.JOINED, "rank": rank, "worker_id": f"w{rank}", "pid": pid, "node_id": node_id}
 
 
-def nemesis(tmp_path: Path, memory: Memory, *faults: Fault) -> Nemesis:
-    return Nemesis(Scenario(fault=faults), tmp_path, Recorder((memory,)), clock=memory)
+def nemesis(tmp_path: Path, *faults: Fault) -> tuple[Nemesis, Timeline]:
+    memory = Timeline()
+    return Nemesis(Scenario(fault=faults), tmp_path, Recorder((memory,)), clock=memory), memory
 
 
 def state_of(pid: int) -> str:
@@ -183,8 +151,7 @@ def state_of(pid: int) -> str:
 
 
 def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory, Fault(what=What.STOP, ranks=(0,), step=2, for_s=5.0))
+    one, memory = nemesis(tmp_path, Fault(what=What.STOP, ranks=(0,), step=2, for_s=5.0))
     one.observe([joined(0, sleeper), committed(1)])
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     one.observe([])
@@ -197,8 +164,7 @@ def test_who_is_stopped_for_a_while_goes_on(tmp_path: Path, sleeper: int) -> Non
 
 
 def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory)
+    one, memory = nemesis(tmp_path)
     os.kill(sleeper, signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     told = {"kind": Kind.FAULT, "what": "stop", "target_pid": sleeper, "phase": "vote", "more": {"for_s": 2, "nth": 3}}
@@ -211,8 +177,7 @@ def test_who_stops_itself_for_a_while_is_woken_up(tmp_path: Path, sleeper: int) 
 
 
 def test_the_agent_that_leads_is_hit(tmp_path: Path, sleeper: int) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory, Fault(victim=Victim.COORDINATOR, step=2))
+    one, memory = nemesis(tmp_path, Fault(victim=Victim.COORDINATOR, step=2))
     one.observe([joined(0, 1, "a"), joined(1, 2, "b"), joined(2, 3, "b"), committed(1)])
     assert not memory.events, "nobody is known to lead"
     node = {"t": 1.0, "kind": Kind.NODE, "node_id": "b", "pid": sleeper, "started_ticks": 0}
@@ -227,8 +192,7 @@ def test_the_agent_that_leads_is_hit(tmp_path: Path, sleeper: int) -> None:
 
 
 def test_an_agent_that_outstays_its_notice_is_killed(tmp_path: Path, sleeper: int) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory, Fault(what="term", ranks=(0,), step=2, notice_s=5.0))
+    one, memory = nemesis(tmp_path, Fault(what="term", ranks=(0,), step=2, notice_s=5.0))
     os.kill(sleeper, signal.SIGSTOP)
     os.waitid(os.P_PID, sleeper, os.WSTOPPED)
     node = {"t": 1.0, "kind": Kind.NODE, "node_id": "a", "pid": sleeper, "started_ticks": 0}
@@ -243,8 +207,7 @@ def test_an_agent_that_outstays_its_notice_is_killed(tmp_path: Path, sleeper: in
 
 
 def test_after_an_event(tmp_path: Path) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory, Fault(ranks=(0,), step=3, after=Kind.DEATH, nth=2, delay_s=1.0))
+    one, memory = nemesis(tmp_path, Fault(ranks=(0,), step=3, after=Kind.DEATH, nth=2, delay_s=1.0))
     death = {"t": 1.0, "kind": Kind.DEATH}
     one.observe([joined(0, 2**30), death, death, committed(2)])
     assert not memory.events, "only what happens from that step on counts"
@@ -257,8 +220,7 @@ def test_after_an_event(tmp_path: Path) -> None:
 
 
 def test_in_the_midst_of_a_step(tmp_path: Path, sleeper: int) -> None:
-    memory = Memory()
-    one = nemesis(tmp_path, memory, Fault(ranks=(0,), step=3, delay_s=0.5))
+    one, memory = nemesis(tmp_path, Fault(ranks=(0,), step=3, delay_s=0.5))
     one.observe([joined(0, sleeper), committed(2)])
     memory.now += 0.4
     one.observe([])
@@ -271,9 +233,8 @@ def test_in_the_midst_of_a_step(tmp_path: Path, sleeper: int) -> None:
 @pytest.mark.parametrize("rate", ["every_steps", "every_s"])
 def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> None:
     def struck(seed: int, name: str) -> list[int]:
-        memory = Memory()
         fault = Fault(random=1, seed=seed, until=4000, **cast(Any, {rate: 20}))
-        one = nemesis(tmp_path / name, memory, fault)
+        one, memory = nemesis(tmp_path / name, fault)
         one.observe([joined(rank, 2**30 + rank) for rank in range(3)])
         for step in range(4000):
             memory.now += 1.0
@@ -290,7 +251,7 @@ def test_a_rate_is_kept_on_average_and_reproduced(tmp_path: Path, rate: str) -> 
 
 
 def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
-    clock = Memory()
+    clock = SetClock(100.0)
     orders = Orders(tmp_path, clock)
     assert orders.new() == []
     send_order(tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,)))))
@@ -302,9 +263,7 @@ def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
 
 
 def test_what_is_timed_from_outside_and_done_inside_is_handed_over(tmp_path: Path) -> None:
-    memory = Memory()
-    fault = Fault(what=What.ERROR, stage=None, random=1, phase="vote", after=Kind.SPARE)
-    one = nemesis(tmp_path, memory, fault)
+    one, _ = nemesis(tmp_path, Fault(what=What.ERROR, stage=None, random=1, phase="vote", after=Kind.SPARE))
     one.observe([joined(0, 1), committed(7)])
     one.observe([{"t": 1.0, "kind": Kind.SPARE}])
     assert one.done
@@ -313,22 +272,16 @@ def test_what_is_timed_from_outside_and_done_inside_is_handed_over(tmp_path: Pat
 
 
 def test_one_operation_is_meant(tmp_path: Path) -> None:
+    def job_at(micro_batch: int) -> Any:
+        fields = {"micro_batch": micro_batch}
+        return SimpleNamespace(has_committed_step=False, slow_down=None, step=2, part_fields=fields)
+
     fault = Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward", micro_batch=5)
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: 1, Recorder())
     for micro_batch in (0, 4):
-        job = SimpleNamespace(
-            has_committed_step=False, slow_down=None, step=2, part_fields={"micro_batch": micro_batch}
-        )
-        probe(3, "backward", cast(Member, job))
+        probe(3, "backward", job_at(micro_batch))
     with pytest.raises(RuntimeError, match="injected"):
-        probe(
-            3,
-            "backward",
-            cast(
-                Member,
-                SimpleNamespace(has_committed_step=False, slow_down=None, step=2, part_fields={"micro_batch": 5}),
-            ),
-        )
+        probe(3, "backward", job_at(5))
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)

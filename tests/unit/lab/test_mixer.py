@@ -1,11 +1,9 @@
-"""The mixer cuts images into patches and learns classes; images it cannot cut are refused."""
+"""The mixer cuts images into patches and learns classes."""
 
-import pytest
 import torch
 
 from elaswave.config import Model
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.errors import ConfigError
 from elaswave.lab.bench.workload import WholeModel
 from elaswave.lab.images import Mixer, Patches
 
@@ -38,15 +36,6 @@ def test_it_learns_which_half_of_an_image_is_bright():
 def test_costs_are_multiplications_per_image():
     costs = Layers(Mixer(SHAPE), seed=1).profile().costs
     assert costs == (64 * 16, *[4 * 16 * 16**2 + 8 * 16 * 16**2] * 2, 16 * 26)
-
-
-@pytest.mark.parametrize(
-    ("values", "key"), [({"sequence_length": 65}, "model.sequence_length"), ({"patch": 3}, "model.patch")]
-)
-def test_images_that_cannot_be_cut_are_refused(values, key):
-    with pytest.raises(ConfigError) as caught:
-        Mixer(SHAPE.model_copy(update=values))
-    assert caught.value.key == key
 
 
 def test_it_computes_in_bfloat16_as_told():

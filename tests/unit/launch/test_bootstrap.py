@@ -29,8 +29,6 @@ def test_a_process_without_a_launcher_outlives_the_shell_that_started_it():
     code = f"{LOOK}; import os, sys; sys.stdin.read(); print('still here', os.getppid())"
     command = ["bash", "-c", '"$@" <&0 & wait', "shell", sys.executable, "-c", code]
     shell = subprocess.Popen(command, env=environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    assert shell.stdin is not None
-    assert shell.stdout is not None
     assert shell.stdout.readline() == b"False\n"
     shell.kill()
     shell.wait()

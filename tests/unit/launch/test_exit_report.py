@@ -40,7 +40,6 @@ def test_importing_elaswave_is_enough(
     file = tmp_path / "error.json"
     assert run(code, file).returncode == status
     words = exit_report.read(worker_mailbox)
-    assert words is not None
     assert words.error.startswith(error)
     assert words.trace.startswith("Traceback") == (status == 1)
     assert json.loads(file.read_text())["message"] == words.error, "torch reads it, too"

@@ -118,7 +118,6 @@ def test_the_first_process_of_a_container_ends_at_a_signal():
     code = "from elaswave.launch.worker import notices; notices.end_as_first_process(); print(1, flush=True); input()"
     command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-c", code]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as outside:
-        assert outside.stdout is not None
         outside.stdout.readline()
         (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
         os.kill(int(first), signal.SIGTERM)

@@ -9,6 +9,7 @@ from elaswave.launch.restarts.policy import (
     BACKOFF_MAX_S,
     FAILURES_MAX,
     Action,
+    RestartDecision,
     RestartHistory,
     WorkerEnd,
     decide,
@@ -20,6 +21,15 @@ LIMIT = 100
 
 def death(exit_code: int = -9, *, joined: bool = True, finished: bool = False) -> WorkerEnd:
     return WorkerEnd(exit_code=exit_code, has_joined=joined, is_job_finished=finished)
+
+
+def verdicts_on(ends: list[WorkerEnd]) -> list[RestartDecision]:
+    """For processes of one rank that end in turn."""
+    verdicts, history = [], RestartHistory()
+    for end in ends:
+        verdicts.append(decide(end, history, LIMIT))
+        history = verdicts[-1].history
+    return verdicts
 
 
 def test_first_death_is_replaced_at_once():
@@ -35,9 +45,11 @@ def test_nobody_is_replaced_after_the_end(end: WorkerEnd):
 def test_an_error_of_the_script_behind_the_last_step_is_told():
     """Whereas the processes that are still there when others have finished may end in any way."""
     end = WorkerEnd(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
-    assert decide(end, RestartHistory(), LIMIT).action is Action.GIVE_UP
+    verdict = decide(end, RestartHistory(), LIMIT)
+    assert (verdict.action, verdict.why) == (Action.GIVE_UP, "it failed after the last step")
     newcomer = WorkerEnd(exit_code=1, has_joined=False, is_job_finished=True, failed_after_loop=True)
     assert decide(newcomer, RestartHistory(), LIMIT).action is Action.DONE
+    assert decide(death(finished=True), RestartHistory(), LIMIT).why == "the job is complete"
 
 
 def test_refused_is_final_and_says_so():
@@ -51,22 +63,13 @@ def test_a_worker_that_differs_from_the_others_is_not_replaced():
 
 
 def test_fenced_is_replaced_by_a_fresh_worker_however_often():
-    history = RestartHistory()
-    for _ in range(20):
-        verdict = decide(death(66, joined=False), history, LIMIT)
-        history = verdict.history
-        assert verdict.action is Action.RESTART
+    assert {verdict.action for verdict in verdicts_on([death(66, joined=False)] * 20)} == {Action.RESTART}
 
 
 def test_failed_starts_in_a_row_are_given_up():
-    history = RestartHistory()
-    for _ in range(FAILURES_MAX - 1):
-        verdict = decide(death(1, joined=False), history, LIMIT)
-        assert verdict.action is Action.RESTART
-        history = verdict.history
-    verdict = decide(death(1, joined=False), history, LIMIT)
-    assert verdict.action is Action.GIVE_UP
-    assert "before it could join" in verdict.why
+    verdicts = verdicts_on([death(1, joined=False)] * FAILURES_MAX)
+    assert [verdict.action for verdict in verdicts] == [Action.RESTART] * (FAILURES_MAX - 1) + [Action.GIVE_UP]
+    assert "before it could join" in verdicts[-1].why
 
 
 def test_one_good_life_forgives_failed_starts():
@@ -74,11 +77,7 @@ def test_one_good_life_forgives_failed_starts():
 
 
 def test_who_is_killed_at_its_start_waits_longer_and_longer_up_to_the_cap():
-    history, delays = RestartHistory(), []
-    for _ in range(12):
-        verdict = decide(death(-11, joined=False), history, LIMIT)
-        history = verdict.history
-        delays.append(verdict.delay_s)
+    delays = [verdict.delay_s for verdict in verdicts_on([death(-11, joined=False)] * 12)]
     assert delays[:4] == [0.0, 0.2, 0.4, 0.8]
     assert delays == sorted(delays)
     assert delays[-1] == BACKOFF_MAX_S
@@ -87,11 +86,7 @@ def test_who_is_killed_at_its_start_waits_longer_and_longer_up_to_the_cap():
 @pytest.mark.parametrize("exit_code", [-9, -11, 1])
 def test_a_member_is_replaced_at_once_every_time(exit_code: int):
     """Only the primary knows whether its place should rest."""
-    history = RestartHistory()
-    for _ in range(12):
-        verdict = decide(death(exit_code), history, LIMIT)
-        history = verdict.history
-        assert verdict.delay_s == 0.0
+    assert {verdict.delay_s for verdict in verdicts_on([death(exit_code)] * 12)} == {0.0}
 
 
 @given(st.lists(st.tuples(st.sampled_from([1, 66, -9, -11]), st.booleans()), max_size=60))
@@ -109,17 +104,9 @@ def test_exit_codes_in_words():
     assert [describe_exit(code) for code in (3, -9, -250)] == ["exit code 3", "SIGKILL", "signal 250"]
 
 
-def test_every_verdict_against_a_restart_says_why():
-    after_loop = WorkerEnd(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
-    assert decide(after_loop, RestartHistory(), LIMIT).why == "it failed after the last step"
-    assert decide(death(finished=True), RestartHistory(), LIMIT).why == "the job is complete"
-
-
 def test_the_last_restart_of_the_budget_is_granted():
-    assert [decide(death(), RestartHistory(restarts=used), 2).action for used in (1, 2)] == [
-        Action.RESTART,
-        Action.GIVE_UP,
-    ]
+    actions = [decide(death(), RestartHistory(restarts=used), 2).action for used in (1, 2)]
+    assert actions == [Action.RESTART, Action.GIVE_UP]
 
 
 def test_a_job_that_had_no_restarts_has_used_none_up():

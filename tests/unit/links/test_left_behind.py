@@ -3,39 +3,30 @@
 from collections.abc import Callable, Iterator
 
 import pytest
+from support.set_clock import SetClock
 
 from elaswave.errors import PeerLost
 from elaswave.links import mesh as module
 from elaswave.links.mesh import LEFT_BEHIND_S, Mesh
 
 
-class Clock:
-    """Stands still, but for what a test adds."""
-
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def monotonic(self) -> float:
-        return self.now_s
-
-
 class World:
     """A mesh in which something happens at given times of a wait instead of on its links."""
 
-    def __init__(self, mesh: Mesh, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, mesh: Mesh, clock: SetClock, monkeypatch: pytest.MonkeyPatch) -> None:
         self.mesh, self._clock = mesh, clock
         self._events: list[tuple[float, Callable[[], None]]] = []
         monkeypatch.setattr(mesh, "_progress", self._progress)
 
     def _progress(self, timeout_s: float, busy_until_s: float) -> None:
-        until_s = self._clock.now_s + timeout_s
+        until_s = self._clock.now + timeout_s
         if self._events and self._events[0][0] <= until_s:
             until_s, event = self._events.pop(0)
             event()
-        self._clock.now_s = until_s
+        self._clock.now = until_s
 
     def after(self, delay_s: float, event: Callable[[], None]) -> None:
-        self._events.append((self._clock.now_s + delay_s, event))
+        self._events.append((self._clock.now + delay_s, event))
 
     def leave_behind(self) -> None:
         self.mesh.inbox.newest_peer_epoch = self.mesh.epoch + 1
@@ -43,7 +34,7 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    clock = Clock()
+    clock = SetClock(100.0)
     monkeypatch.setattr(module, "SYSTEM", clock)
     mesh = Mesh(worker_id="a", host_id="here", secret=b"s" * 32)
     yield World(mesh, clock, monkeypatch)

@@ -36,7 +36,6 @@ def test_the_shape_is_what_the_layers_are(name, layers, width, vocabulary, image
         classes=classes,
     )
     shape = shape_of(config)
-    assert shape is not None
     built = Layers(build_model(config, 1), seed=1)
     assert shape == built.profile()
     assert shape.num_layers == built.num_layers
@@ -47,7 +46,6 @@ def test_the_shape_is_what_the_layers_are(name, layers, width, vocabulary, image
 def test_the_default_shape_of_every_model_is_known(name):
     config = Model(name=name, sequence_length=64)
     shape = shape_of(config)
-    assert shape is not None
     assert shape == Layers(build_model(config, 1), seed=1).profile()
 
 
@@ -60,8 +58,7 @@ def test_nothing_is_said_of_other_models():
 )
 def test_sizes_without_a_model_are_refused(changes, key):
     config = Model(name="mixer").model_copy(update={"sequence_length": 64, **changes})
-    with pytest.raises(ConfigError) as caught:
-        shape_of(config)
-    assert caught.value.key == key
-    with pytest.raises(ConfigError):
-        build_model(config, 1)
+    for refused in (shape_of, lambda config: build_model(config, 1)):
+        with pytest.raises(ConfigError) as caught:
+            refused(config)
+        assert caught.value.key == key

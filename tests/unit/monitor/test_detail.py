@@ -1,16 +1,15 @@
 """What a long run writes of its steps: everything at first, then what is needed to explain a loss."""
 
+from support.events import Memory
+from support.set_clock import SetClock
+
 from elaswave.run.event_fields import Commit, Recovered, Span
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
 from elaswave.run.monitor.sinks import DetailFilter
 
 
-class Kept:
-    def __init__(self):
-        self.events, self.closed = [], False
-
-    def emit(self, event):
-        self.events.append(event)
+class Kept(Memory):
+    closed = False
 
     def close(self):
         self.closed = True
@@ -19,15 +18,6 @@ class Kept:
         return [
             event["step"] for event in self.events if event["kind"] == Kind.SPAN and event["name"] == StepPart.FORWARD
         ]
-
-
-class Hands:
-    """A clock that is set by hand."""
-
-    now = 1000.0
-
-    def wall(self):
-        return self.now
 
 
 def train(recorder, steps):
@@ -60,7 +50,7 @@ def test_around_a_loss_the_last_healthy_step_the_interrupted_one_and_those_after
 
 
 def test_in_a_long_step_the_worker_is_heard_of_now_and_then():
-    kept, clock = Kept(), Hands()
+    kept, clock = Kept(), SetClock(1000.0)
     recorder = Recorder((DetailFilter(kept, 0),), clock=clock)
     recorder.emit(Commit, step=6)
     for _ in range(12):

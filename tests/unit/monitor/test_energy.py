@@ -22,7 +22,6 @@ def test_energy_is_summed_and_labelled():
     run.events.append(run.events[-2] | {"epoch": 2})  # the same step in another view
     report = build_report(build_history(run.events, CONFIG))
     found = energy_of(report.history)
-    assert found is not None
     assert (found.steps, found.joules, found.nominal_joules, found.refused) == (3, 480.0, 600.0, 0)
     assert found.change == pytest.approx(-0.2)
     assert energy_text(found) == "480 J, 160 J a step; -20.0 % against nominal clocks"
@@ -32,7 +31,6 @@ def test_energy_is_summed_and_labelled():
 
 def test_real_clocks_and_refusals_are_told():
     found = energy_of(build_history(told(simulated=False, asked_mhz=850).events, CONFIG))
-    assert found is not None
     assert found.label == "energy, modelled"
     assert energy_text(found).endswith("1 requests were clipped or refused")
 

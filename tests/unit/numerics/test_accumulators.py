@@ -50,19 +50,6 @@ def test_float_sums_do_depend_on_the_order():
     assert not torch.equal(forward.buffer, backward.buffer)
 
 
-def test_sum_is_closer_than_a_float32_sum():
-    values = gradients()
-    exact, fast = Accumulator(SIZE), Accumulator(SIZE, numerics=Numerics.FAST)
-    for value in values:
-        exact.add(value)
-        fast.add(value)
-    wanted = torch.stack(values).double().sum(0)
-    found = in_torch.to_float(exact.buffer), fast.buffer
-    error, fast_error = ((one.double() - wanted).norm() / wanted.norm() for one in found)
-    assert error < 4e-8
-    assert error < fast_error
-
-
 @settings(deadline=None, max_examples=200)
 @given(st.floats(-BOUND, BOUND, exclude_min=True, exclude_max=True, width=32))
 def test_one_element_becomes_the_nearest_multiple(value):
@@ -108,10 +95,10 @@ def test_what_is_not_finite_is_told(bad):
     assert not math.isfinite(Accumulator(SIZE).add(gradient)[0])
 
 
-@pytest.mark.parametrize("scale", [1e-30, 1e-10, 1e-3, 1e6, 1e30])
-def test_with_its_scale_a_sum_of_any_size_is_closer_than_a_float32_sum(scale):
+@pytest.mark.parametrize(("scale", "is_scaled"), [(1e-3, False), *((s, True) for s in (1e-30, 1e-10, 1e-3, 1e6, 1e30))])
+def test_a_usual_sum_and_with_its_scale_one_of_any_size_is_closer_than_a_float32_sum(scale, is_scaled):
     values = gradients(scale)
-    exponent = 2 - math.frexp(max(value.abs().max().item() for value in values))[1]
+    exponent = 2 - math.frexp(max(value.abs().max().item() for value in values))[1] if is_scaled else 0
     exact, fast = Accumulator(SIZE), Accumulator(SIZE, numerics=Numerics.FAST)
     largest = [exact.add(value, 0, exponent)[0] for value in values]
     assert largest == [value.abs().max().item() for value in values]

@@ -24,10 +24,8 @@ def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
     one, same, other = (layers_of(Noisy(noise), nn.Tanh()).listed for noise in (1.0, 1.0, 2.0))
     assert one.buffers_digest() == same.buffers_digest() != other.buffers_digest()
     assert one.buffer_shapes_digest() == other.buffer_shapes_digest() != ""
-    assert (
-        layers_of(nn.Linear(2, 2)).listed.buffers_digest(),
-        layers_of(nn.Linear(2, 2)).listed.buffer_shapes_digest(),
-    ) == ("", "")
+    plain = layers_of(nn.Linear(2, 2)).listed
+    assert (plain.buffers_digest(), plain.buffer_shapes_digest()) == ("", "")
     assert one.buffers().keys() == {"0.noise", "0.cache"}
     assert one.persistent_buffers().keys() == {"0.noise"}
 

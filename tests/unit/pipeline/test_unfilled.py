@@ -114,22 +114,11 @@ def test_all_but_the_parameters_has_the_same_bits(kind):
         assert all(torch.equal(found[name], expected[name]) for name in expected)
 
 
-@pytest.mark.parametrize(
-    ("kind", "sound"),
-    [
-        (Plain, True),
-        (Anchored, False),
-        (Projected, False),
-        (Scaled, False),
-        (Orthogonal, False),
-        (Aliased, False),
-        (Rejecting, False),
-    ],
-)
-def test_what_depends_on_values_is_noticed(kind, sound):
+@pytest.mark.parametrize("kind", [Plain, Anchored, Projected, Scaled, Orthogonal, Aliased, Rejecting])
+def test_what_depends_on_values_is_noticed(kind):
     with SkipInit() as unfilled:
         kind()
-    assert unfilled.is_safe is sound
+    assert unfilled.is_safe is (kind is Plain)
 
 
 def test_nothing_is_written_into_parameters():

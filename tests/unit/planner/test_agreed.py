@@ -109,7 +109,6 @@ def test_plans_go_by_measured_costs_once_they_are_known_and_not_by_their_noise()
     assert fix_for_plan(fresh()).costs is None
     assert fix_for_plan(after(fresh(), 1, rng, {}, workers=1)).costs is None
     known = fix_for_plan(after(fresh(), 4, rng, {}))
-    assert known.costs is not None
     assert known.costs[3] / known.costs[0] == pytest.approx(4, rel=0.05)
     assert fix_for_plan(after(known, 10, rng, {})).costs == known.costs
 
@@ -122,7 +121,6 @@ def test_a_message_is_told_in_the_unit_of_the_costs():
     once = timed(fresh())
     assert message_cost(fresh()) == 0
     known = fix_for_plan(timed(once))
-    assert known.costs is not None
     assert message_cost(known) / known.costs[0] == pytest.approx(3.5), "a pass through that layer takes 1 ms"
     assert message_cost(replace(known, costs=None)) == pytest.approx(3.5 * 4 / 7), "of the mean layer's 1.75 ms"
 

@@ -248,15 +248,16 @@ def test_of_equal_members_those_are_lowered_that_delay_nothing():
     assert lowered([10.0, 2.0, 2.0], [0.0, 1.0, 0.0], 0.0) == (1000, 1000, 200)
 
 
-def test_the_search_for_lower_clocks_is_bounded():
+@pytest.mark.parametrize(("members", "trials"), [(2, len(LOWERED)), (40, TRIALS_MAX)])
+def test_each_way_down_is_tried_once_for_members_that_have_one_and_the_search_is_bounded(members, trials):
     simulated = []
 
     def step_s(slowdowns):
         simulated.append(slowdowns)
         return sum(slowdowns)
 
-    choose([1.0 + member for member in range(40)], RANGE, DEVICE, step_s=step_s)
-    assert len(simulated) == TRIALS_MAX + 4, "the step as it was, twice; with all lowered; and the result"
+    choose([1.0 + member for member in range(members)], RANGE, DEVICE, step_s=step_s)
+    assert len(simulated) == trials + 4, "the step as it was, twice; with all lowered; and the result"
 
 
 def test_a_clock_of_its_own_is_not_raised_and_a_load_that_stands_for_one_member_is_the_mean():
@@ -267,14 +268,3 @@ def test_a_clock_of_its_own_is_not_raised_and_a_load_that_stands_for_one_member_
 def test_a_saving_is_the_load_times_the_way_down():
     assert lowered([10.0, 4.0, 1.0], [0.0, 2.0, 0.75], 0.3) == (1000, 400, 1000)
     assert lowered([10.0, 8.0, 3.0], [0.0, 7.0, 0.75], 0.175) == (1000, 1000, 300)
-
-
-def test_each_way_down_is_tried_once_and_only_for_members_that_have_one():
-    simulated = []
-
-    def step_s(slowdowns):
-        simulated.append(slowdowns)
-        return sum(slowdowns)
-
-    choose([1.0, 2.0], RANGE, DEVICE, step_s=step_s)
-    assert len(simulated) == len(LOWERED) + 4

@@ -203,12 +203,14 @@ def test_a_tied_weight_is_held_by_all_that_use_it():
     ]
 
 
-def test_more_chunks_than_layers_are_refused():
-    with pytest.raises(ConfigError, match="10 layers; use at most 10 stages") as caught:
-        plan_of(range(4), [1.0] * 10, stages=11)
+@pytest.mark.parametrize(
+    ("layers", "stages", "pieces", "advice"),
+    [(10, 11, 1, "10 stages"), (10, 4, 3, "3 stages of 3 pieces"), (1, 2, 2, "1 stages of 2 pieces")],
+)
+def test_more_chunks_than_layers_are_refused(layers, stages, pieces, advice):
+    with pytest.raises(ConfigError, match=f"stages = {stages}.* {layers} layers; use at most {advice}$") as caught:
+        plan_of(range(4), [1.0] * layers, stages=stages, virtual_stages=pieces)
     assert caught.value.key == "parallelism.stages"
-    with pytest.raises(ConfigError, match="10 layers; use at most 3 stages of 3 pieces"):
-        plan_of(range(4), [1.0] * 10, stages=4, virtual_stages=3)
 
 
 def test_without_a_model_the_job_is_one_layer():

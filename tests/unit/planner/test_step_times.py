@@ -140,13 +140,6 @@ def test_layers_that_do_not_fit_are_refused_by_the_tighter_limit(setting_gib, de
         make_plan(config, None, view_of(range(2)), profile)
 
 
-def test_as_many_stages_as_layers_are_advised_and_at_least_one():
-    with pytest.raises(ConfigError, match=r"stages = 3.*2 layers; use at most 2 stages$"):
-        plan_of(range(3), [1.0] * 2, stages=3)
-    with pytest.raises(ConfigError, match=r"use at most 1 stages of 2 pieces$"):
-        plan_of(range(2), [1.0], stages=2, virtual_stages=2)
-
-
 def test_a_plan_names_its_teams_and_the_first_slow_members():
     profile = replace(model_of([1.0] * 16), message=0.5)
     plan = make_plan(config_of(24, stages=4, fluid=True), None, view_of(set(range(12)) - {5}), profile)

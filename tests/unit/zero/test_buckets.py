@@ -4,7 +4,6 @@ import itertools
 import json
 
 import numpy as np
-import pytest
 import torch
 from hypothesis import assume, given
 from hypothesis import strategies as st
@@ -118,24 +117,6 @@ def test_a_member_may_be_in_no_bucket_and_a_bucket_without_elements():
     assert layout.shards == ((), ((0, 512),), ())
     assert (layout.pieces(0), layout.pieces(2)) == (((1, ()),), ())
     assert (layout.spans(1), ranges_of(layout, 1)) == (((),), ())
-
-
-@pytest.mark.parametrize(
-    "buckets",
-    [
-        [((0,), (0, 1))],
-        [((0, 1), (0,)), ((1,), (1,))],
-        [((1, 0), (0,))],
-        [((0, 1), (1, 0))],
-        [((0, 1), (0, 2))],
-        [((0, 1), (-1, 0))],
-        [((0, 1), ())],
-        [((0, 1, 2), (0,))],
-    ],
-)
-def test_impossible_buckets_are_errors(buckets):
-    with pytest.raises(ValueError, match="exactly one bucket"):
-        cut([10, 10], 2, buckets=buckets)
 
 
 @given(st.data())

@@ -138,6 +138,9 @@ def test_spans_are_positions_in_a_bucket_and_pieces_positions_in_a_shard():
         [((0, 1), ())],
         [((0, 1), (-1, 0))],
         [((0, 1), (0, 1, 2))],
+        [((0, 1), (0, 2))],
+        [((0,), (0, 1))],
+        [((0, 1, 2), (0,))],
     ],
 )
 def test_buckets_must_have_every_unit_once_and_members_that_exist(buckets):

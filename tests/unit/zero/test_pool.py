@@ -81,12 +81,16 @@ class Members:
         else:
             self.start()
 
-    def step(self, version: int) -> None:
+    def begin_step(self, version: int) -> None:
         """Step, commit, and start to renew the copies."""
         self.update(version)
         self.finish()
         self.commit()
         self.renew()
+
+    def step(self, version: int) -> None:
+        self.begin_step(version)
+        self.finish()
 
     def finish(self) -> None:
         for pool in self.pools:
@@ -110,41 +114,40 @@ class Members:
                 assert own.scalars == kept.scalars
 
 
+def established(**options) -> Members:
+    members = Members(**options)
+    members.establish()
+    return members
+
+
 @pytest.mark.parametrize("repeat", [False, True])
 @pytest.mark.parametrize("rule", RULES)
 def test_copies_have_the_bits_of_their_owners_at_every_step(repeat: bool, rule: str):
-    members = Members(repeat=repeat, rule=rule)
-    members.establish()
+    members = established(repeat=repeat, rule=rule)
     members.check(0)
     for version in range(1, 6):
         members.step(version)
-        members.finish()
         members.check(version)
         assert all(copy.versions[0] == version for pool in members.pools for copy in pool.copies.values())
 
 
 @pytest.mark.parametrize("repeat", [False, True])
 def test_copies_may_begin_in_the_middle_of_a_run(repeat: bool):
-    members = Members(repeat=repeat)
-    members.establish()
+    members = established(repeat=repeat)
     for version in (1, 2):
         members.step(version)
-        members.finish()
     members.connect()
     members.establish()
     members.check(2)
     members.step(3)
-    members.finish()
     members.check(3)
 
 
 @pytest.mark.parametrize("shortened", [False, True])
 @pytest.mark.parametrize("rule", RULES)
 def test_a_committed_step_survives_although_none_of_its_state_was_sent(rule: str, shortened: bool):
-    members = Members(rule=rule)
-    members.establish()
+    members = established(rule=rule)
     members.step(1)
-    members.finish()
     members.update(2, shortened=shortened)
     members.finish()
     members.commit()
@@ -158,11 +161,9 @@ def test_a_committed_step_survives_although_none_of_its_state_was_sent(rule: str
 
 
 def test_a_copy_that_has_received_half_of_a_state_catches_up():
-    members = Members()
-    members.establish()
+    members = established()
     members.step(1)
-    members.finish()
-    members.step(2)
+    members.begin_step(2)
     members.network.lost = {0}
     for pool in members.pools[1:]:
         with pytest.raises(PeerLost):
@@ -178,10 +179,8 @@ def test_a_copy_that_has_received_half_of_a_state_catches_up():
 
 @pytest.mark.parametrize("repeat", [False, True])
 def test_an_interrupted_update_leaves_the_version_before(repeat: bool):
-    members = Members(repeat=repeat)
-    members.establish()
+    members = established(repeat=repeat)
     members.step(1)
-    members.finish()
     members.update(2)
     members.network.lost = {0}
     for pool in members.pools[1:]:
@@ -200,8 +199,7 @@ def test_an_interrupted_update_leaves_the_version_before(repeat: bool):
 @pytest.mark.parametrize("lost", range(3))
 def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_member(repeat: bool, lost: int):
     for instant in range(11):
-        members = Members(repeat=repeat, copies=1)
-        members.establish()
+        members = established(repeat=repeat, copies=1)
         parts = [functools.partial(members.update, 1), members.finish, members.commit, members.renew, members.finish]
         parts += [functools.partial(members.update, 2), *parts[1:]]
         for part in parts[:instant]:
@@ -219,8 +217,7 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
 @pytest.mark.parametrize("repeat", [False, True])
 @pytest.mark.parametrize("instant", range(5))
 def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, instant: int):
-    members = Members(repeat=repeat)
-    members.establish()
+    members = established(repeat=repeat)
     parts = [functools.partial(members.update, 1, shortened=True), members.finish, members.commit]
     parts.append(members.catch_up if repeat else members.renew)
     for part in parts[:instant]:
@@ -232,15 +229,13 @@ def test_a_step_that_is_rolled_back_leaves_nothing_in_the_copies(repeat: bool, i
         assert [(copy.versions, copy.is_behind) for copy in pool.copies.values()] == [((0,), False)] * 2
     for version in (1, 2):
         members.step(version)
-        members.finish()
         members.check(version)
 
 
 @pytest.mark.parametrize("shortened", [False, True])
 @pytest.mark.parametrize("rule", RULES)
 def test_copies_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule: str, shortened: bool):
-    members = Members(repeat=True, rule=rule)
-    members.establish()
+    members = established(repeat=True, rule=rule)
     renewals = [members.renew, members.catch_up, members.renew, members.establish, members.renew, members.renew]
     for version, renew in enumerate(renewals, 1):
         members.update(version, shortened=shortened)
@@ -256,11 +251,9 @@ def test_copies_that_repeat_steps_have_a_second_version_only_in_a_recovery(rule:
 def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
     sent = {}
     for repeat in (False, True):
-        members = Members(repeat=repeat)
-        members.establish()
+        members = established(repeat=repeat)
         before = members.network.bytes
         members.step(1)
-        members.finish()
         sent[repeat] = members.network.bytes - before
         assert sum(pool.bytes_sent for pool in members.pools) == members.network.bytes
     assert sent[True] == 2 * 4 * SIZE
@@ -268,9 +261,8 @@ def test_a_gradient_is_a_third_of_the_bytes_of_a_state():
 
 
 def test_digests_of_copies_and_owners_add_up_to_the_same_whole():
-    members = Members(repeat=True)
-    members.establish()
-    members.step(1)
+    members = established(repeat=True)
+    members.begin_step(1)
     owners = [digest(o.ranges, o.state(1).tensors) for o in members.optimizers]
     copies = {}
     for pool in members.pools:
@@ -286,7 +278,6 @@ def test_empty_shards_travel_too():
     members.establish()
     members.check(0)
     members.step(1)
-    members.finish()
     members.check(1)
 
 
@@ -299,12 +290,10 @@ def test_two_versions_are_not_sent_at_once():
 
 @pytest.mark.parametrize("repeat", [False, True])
 def test_copies_that_have_freed_their_previous_version_still_follow_their_owners(repeat):
-    members = Members(repeat=repeat)
-    members.establish()
+    members = established(repeat=repeat)
     copies = [(shard, copy) for pool in members.pools for shard, copy in pool.copies.items()]
     for version in (1, 2, 3):
         members.step(version)
-        members.finish()
         for shard, copy in copies:
             copy.free_before(version)
             assert copy.versions == (version,)

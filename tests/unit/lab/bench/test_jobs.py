@@ -40,7 +40,6 @@ def test_an_attempt_that_began_before_the_kill_does_not_count() -> None:
     assert next_commits(commits, KILLED, [0, 1]) is None
     commits += [commit(1, 7, 8.0), commit(0, 7, 9.0), commit(0, 8, 10.0)]
     found = next_commits(commits, KILLED, [0, 1])
-    assert found is not None
     assert sorted((one.slot, one.t) for one in found) == [(0, 9.0), (1, 8.0)]
 
 
@@ -50,14 +49,12 @@ def test_steps_computed_again_do_not_count_after_a_restart() -> None:
     assert new_steps([*HEALTHY, *survivors_finish, *again], KILLED, [0, 1, 2]) is None
     new = [commit(slot, 7, 20.0 + slot, pid=200 + slot) for slot in range(3)]
     found = new_steps([*HEALTHY, *survivors_finish, *again, *new], KILLED, [0, 1, 2])
-    assert found is not None
     assert max(one.t for one in found) == 22.0
 
 
 def test_the_replacement_is_another_process_in_the_same_slot() -> None:
     commits = [*HEALTHY, commit(1, 6, 6.0), commit(2, 6, 6.0, pid=900), commit(2, 7, 7.0, pid=900)]
     found = first_commit_of_replacement(commits, KILLED, 2, 102)
-    assert found is not None
     assert (found.pid, found.t) == (900, 6.0)
     assert first_commit_of_replacement(HEALTHY, KILLED, 2, 102) is None
 
@@ -84,7 +81,6 @@ def test_whoever_joins_costs_the_longest_pause_that_it_has_caused() -> None:
     assert joined(before, 1.45, 2) is None
     after = [commit(slot, 5 + n, 2.0 + 0.1 * n) for n in range(3) for slot in range(3)]
     found = joined([*before, *after], 1.45, 2)
-    assert found is not None
     assert found.mttr_s == pytest.approx(0.6)
     assert found.healthy_step_s == pytest.approx(0.1)
     assert found.back_s == pytest.approx(0.55)

@@ -13,13 +13,11 @@ def sample(number: int, memory_bytes: int, files: int = 20) -> Sample:
 def test_a_leak_shows_and_the_first_buffers_do_not() -> None:
     rising = [sample(n, 10_000_000 + (5_000_000 if n < 10 else 0) + 1000 * n, files=20 + n // 50) for n in range(200)]
     found = growth(rising, settled=20)
-    assert found is not None
     assert 900 < 1024 * found["memory_per_recovery_kib"] < 1100
     assert found["files_last"] - found["files_first"] >= 2
     assert found["threads_first"] == found["threads_last"] == 3
     files = [20 if n % 5 == 0 or n > 160 else 17 for n in range(200)]  # fewer while a worker is missing
     steady = growth([sample(n, 10_000_000 + 4096 * (n % 3), files=files[n]) for n in range(200)], settled=20)
-    assert steady is not None
     assert abs(steady["memory_per_recovery_kib"]) < 0.1
     assert steady["files_first"] == steady["files_last"] == 20
 
@@ -31,7 +29,6 @@ def test_who_lives_too_short_tells_nothing() -> None:
 
 def test_processes_are_looked_at_by_their_pids() -> None:
     mine = sample_process(1.0, os.getpid(), "test", 0)
-    assert mine is not None
     assert mine["memory_bytes"] > 1 << 20
     assert mine["threads"] >= 1
     assert mine["files"] >= 3

@@ -127,6 +127,7 @@ def test_python_costs_a_step_time_behind_a_wait_and_none_beside_a_kernel():
 
 
 @pytest.mark.parametrize(("is_deterministic", "expected_s"), [(False, 1 + 5), (True, 4 + 40)])
+@pytest.mark.usefixtures("torch_as_before")
 def test_attention_takes_the_time_of_the_kernel_that_the_mode_of_torch_allows(is_deterministic, expected_s):
     query = torch.empty(1, 1, 1024, 64, device=DEVICE, requires_grad=True)
     product = 1024 * 1024 * 64  # of half of all pairs, with two operations for each
@@ -142,13 +143,8 @@ def test_attention_takes_the_time_of_the_kernel_that_the_mode_of_torch_allows(is
         "deterministic_flops": product / 2,
         "deterministic_backward_flops": product / 8,
     }
-    mode_before = torch.get_deterministic_debug_mode()
     torch.set_deterministic_debug_mode("error" if is_deterministic else "default")
-    try:
-        step = played(attending, device_speed=1e15, **rates)
-    finally:
-        torch.set_deterministic_debug_mode(mode_before)
-    assert step.step_s == pytest.approx(expected_s)
+    assert played(attending, device_speed=1e15, **rates).step_s == pytest.approx(expected_s)
 
 
 def test_the_calls_of_the_recorded_code_are_counted_and_those_of_the_recorder_are_not():

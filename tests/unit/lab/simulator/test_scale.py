@@ -108,7 +108,6 @@ def test_clocks_are_one_for_each_stage():
     alive = np.ones(12, bool)
     alive[0] = False
     plan = plan_at_scale(alive, 3, model_of([1.0] * 9), 60, use_fluid=False, dvfs=dvfs)
-    assert plan.clocks is not None
     assert plan.clocks.mhz == (710, 810, 1100)
     assert plan.clocks.step_s < plan.loads.max()
     assert plan.clocks.reason.startswith("4 raised")
