@@ -158,10 +158,8 @@ class Buffers:
         for statistics in self._statistics:
             statistics.begin()
         self._embeddings.begin()
-        self._updated_parameters.begin()
         self._cache_attributes.begin()
-        for index in filter(self._has_changed, range(len(self._refs))):
-            self._note_start_value(index)
+        self.adopt_changes()
         self.discard_batches()
 
     def adopt_changes(self) -> None:
@@ -197,7 +195,9 @@ class Buffers:
     @property
     def has_moved(self) -> bool:
         """Whether a batch of this worker has changed statistics, or renormalised rows of an embedding."""
-        return any(statistics.has_moved for statistics in self._statistics) or self._embeddings.has_moved
+        return any(statistics.has_moved for statistics in self._statistics) or any(
+            map(torch.any, self._embeddings.row_counts)
+        )
 
     @torch.no_grad()
     def end_batch(self, number: int | None) -> None:
@@ -216,9 +216,8 @@ class Buffers:
                 self.of_first_batch.buffers[index] = present if present is None else present.detach().clone()
                 self.of_first_batch.attributes[index] = attributes
             self._put_back(index)
-        self._updated_parameters.end_batch(number)
-        if number == 0:
-            self.of_first_batch.buffers.update(enumerate(self._updated_parameters.of_first_batch, len(self._refs)))
+        parameter_values = self._updated_parameters.end_batch(number)
+        self.of_first_batch.buffers.update(enumerate(parameter_values, len(self._refs)))
 
     def _put_back(self, index: int) -> None:
         """Give a module its original buffer tensor back, filled with the value from the start of the pass."""
@@ -323,6 +322,8 @@ class Buffers:
 class Statistics:
     """Running means and variances, combined in one flat tensor.
 
+    `Buffers` begins each pass with `begin` and `discard_batches`.
+
     Attributes:
         total: fixed-point sums over the batches, (2, n) int64.
         total_on_host: the host's copy of `total`, once `pending_reads` are finished.
@@ -331,13 +332,8 @@ class Statistics:
 
     def __init__(self, refs: Sequence[BufferRef]) -> None:
         self.refs = refs
-        self._dtype = self._common_dtype()
-        self.begin()
-
-    def _common_dtype(self) -> torch.dtype:
-        return (
-            torch.float64 if any(buffer.dtype is torch.float64 for buffer in self._present_tensors()) else torch.float32
-        )
+        has_doubles = any(buffer.dtype is torch.float64 for buffer in self._present_tensors())
+        self._dtype = torch.float64 if has_doubles else torch.float32
 
     def _present_tensors(self) -> list[torch.Tensor]:
         return [owner._buffers[name] for owner, name in self.refs]  # type: ignore[misc]
@@ -348,7 +344,6 @@ class Statistics:
     def begin(self) -> None:
         self._tensors = self._present_tensors()
         self.start_values = self._flat()
-        self.discard_batches()
 
     def discard_batches(self) -> None:
         self.has_moved: bool | torch.Tensor = False
@@ -388,8 +383,7 @@ class Statistics:
         """Give the modules their original buffer tensors back, filled with `start_values`."""
         parts = self.start_values.split([start_tensor.numel() for start_tensor in self._tensors])
         for (owner, name), start_tensor in zip(self.refs, self._tensors, strict=True):
-            if owner._buffers[name] is not start_tensor:
-                owner._buffers[name] = start_tensor
+            owner._buffers[name] = start_tensor
         torch._foreach_copy_(
             self._tensors, [part.view_as(buffer) for part, buffer in zip(parts, self._tensors, strict=True)]
         )
@@ -407,9 +401,6 @@ class Statistics:
 
 class Counts(Statistics):
     """Buffers to which every batch adds something: a step adds what all its batches have added."""
-
-    def _common_dtype(self) -> torch.dtype:
-        return torch.float64
 
     def _flat(self) -> torch.Tensor:
         return torch.cat([buffer.detach().reshape(-1).double() for buffer in self._present_tensors()])

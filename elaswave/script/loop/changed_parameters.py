@@ -15,6 +15,8 @@ from elaswave.state import max_norm
 class RenormalizedEmbeddings:
     """The embeddings with `max_norm` in a loop's modules; see `state.max_norm`.
 
+    `Buffers` begins each pass with `begin` and `discard_batches`.
+
     Attributes:
         row_counts: for each embedding and each row, the number of this worker's batches that have renormalised the row.
     """
@@ -22,7 +24,6 @@ class RenormalizedEmbeddings:
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         layers = [layer for module in modules for layer in module.modules()]
         self._layers: list[Any] = [layer for layer in layers if max_norm.limit_of(layer) is not None]
-        self.begin()
 
     @property
     def weights(self) -> list[nn.Parameter]:
@@ -30,10 +31,8 @@ class RenormalizedEmbeddings:
 
     def begin(self) -> None:
         self._start_values = [layer.weight.detach().clone() for layer in self._layers]
-        self.discard_batches()
 
     def discard_batches(self) -> None:
-        self.has_moved = False
         self.row_counts = [torch.zeros(len(weight), dtype=torch.int64) for weight in self._start_values]
 
     def end_batch(self, *, counts: bool) -> None:
@@ -43,7 +42,6 @@ class RenormalizedEmbeddings:
             if changed.any():
                 layer.weight.detach().copy_(start_value)
                 if counts:
-                    self.has_moved = True
                     rows.add_(changed.cpu())
 
     @torch.no_grad()
@@ -74,8 +72,6 @@ class ForwardUpdatedParameters:
 
     As for buffers, the step's first batch decides, so they move once in a step, whichever worker computes what. If any
     moves in the first batch of a loop, all are taken to do so: new ones may only be equal to those that they follow.
-
-    `of_first_batch` has their values after the first batch of the step, if this worker computed it, and they move.
     """
 
     def __init__(self, modules: Iterable[nn.Module], trained: Iterable[nn.Parameter]) -> None:
@@ -91,7 +87,6 @@ class ForwardUpdatedParameters:
         )
         self._motion = _Motion.UNKNOWN if self._copies_fit else _Motion.STILL
         self._start_values: list[torch.Tensor] = []
-        self.begin()
 
     def _write_marks(self) -> list[tuple[int, int]]:
         """Return each parameter's version and address, which change when it is written to or gets other memory.
@@ -99,10 +94,6 @@ class ForwardUpdatedParameters:
         A parameter's first use may give it other memory.
         """
         return [(parameter._version, parameter.data_ptr() if self._copies_fit else 0) for parameter in self._names]
-
-    def begin(self) -> None:
-        self.note_start_values()
-        self.of_first_batch: list[torch.Tensor] = []
 
     def note_start_values(self) -> None:
         """Record the parameters' present values, which `end_batch` restores after each batch of the pass."""
@@ -112,18 +103,18 @@ class ForwardUpdatedParameters:
             self._start_values = [parameter.detach().clone() for parameter in self._names]
         self._marks_before = self._write_marks()
 
-    def end_batch(self, number: int | None) -> None:
-        """Undo what a batch's forward() has done to the untrained parameters, and keep the values of batch 0.
+    def end_batch(self, number: int | None) -> list[torch.Tensor]:
+        """Undo what a batch's forward() has done to the untrained parameters.
 
-        `number` is None for a batch that doesn't count. Raises NotElastic if a parameter changes of which there is no
-        copy.
+        Returns the values that it has left if it is batch 0 and they move; otherwise none. `number` is None for a batch
+        that doesn't count. Raises NotElastic if a parameter changes of which there is no copy.
         """
         marks = self._write_marks()
         if self._motion is _Motion.STILL:
             for name, mark, before in zip(self._names.values(), marks, self._marks_before, strict=True):
                 if mark != before:
                     raise self._refuse(name)
-            return
+            return []
         if (
             self._motion is _Motion.UNKNOWN
             and marks == self._marks_before
@@ -132,11 +123,11 @@ class ForwardUpdatedParameters:
             if number is not None:  # others may be computed by a model in eval() mode
                 self._motion = _Motion.STILL
                 self._start_values = []
-            return
+            return []
         self._motion = _Motion.MOVING
-        if number == 0:
-            self.of_first_batch = [parameter.detach().clone() for parameter in self._names]
+        of_first_batch = [parameter.detach().clone() for parameter in self._names] if number == 0 else []
         self._set(self._start_values)
+        return of_first_batch
 
     def _refuse(self, name: str) -> NotElastic:
         why = "and not from the first batch on" if self._copies_fit else "and is too large to be copied for every batch"
