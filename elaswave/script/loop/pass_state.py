@@ -4,9 +4,11 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from elaswave.script.loop.batch_collectives import RoundPosition
 from elaswave.script.loop.passes import Knowledge
-from elaswave.script.loop.rank_gradients import RETAINED_MAX, RankGradients, RetainedGradients
+from elaswave.script.loop.rank_gradients import RETAINED_MAX, RankGradients
 from elaswave.script.loop.sparse import SparseGradients
 from elaswave.state.numerics.collectives import CollectiveGroup
 from elaswave.state.numerics.sums import Sums
@@ -21,7 +23,7 @@ class PassState:
     Attributes:
         summed_rounds: the gradient is the sum over so many rounds of batches, and not their mean.
         has_handed_out: the script has got a batch in this pass.
-        retains_batches: `retained` gets the gradients that enter the sums.
+        retains_batches: the gradients that enter the sums are kept, so that other scales need no further computation.
         repeated_batch: the number of the batch that the determinism check has computed twice.
         once_samples: the samples of `step.once` results that the workers have exchanged.
     """
@@ -35,7 +37,7 @@ class PassState:
         self.summed_rounds = 1
         self.has_handed_out = False
         self.rank_gradients = RankGradients(())
-        self.retained = RetainedGradients()
+        self._retained = list[tuple[float, list[torch.Tensor | None]]]()  # each weight, and its gradients
         self.retains_batches = False
         self.repeated_batch = 0
         self.once_samples = dict[str, Any]()
@@ -80,13 +82,22 @@ class PassState:
         """Add the gradients in `.grad` to the sums, and retain them if other scales shall need no computation."""
         self.rank_gradients = RankGradients(sums.parameters)
         if self.retains_batches:
-            self.retained.add(sums, weight)
+            self._retained.append((weight, [parameter.grad for parameter in sums.parameters]))
         sums.accumulate(weight, is_last=is_last, may_overwrite=not self.retains_batches)
+
+    def sum_again(self, sums: Sums) -> None:
+        """Begin the sums anew, and add the retained gradients."""
+        sums.begin(self._num_batches)
+        for number, (weight, gradients) in enumerate(self._retained, 1):
+            sums.prepare_batch()
+            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
+                parameter.grad = gradient
+            sums.accumulate(weight, is_last=number == len(self._retained), may_overwrite=False)
 
     def release_gradients(self, sums: Sums) -> None:
         """Free the gradients that are held outside of the sums."""
         self.rank_gradients = RankGradients(sums.parameters)
-        self.retained = RetainedGradients()
+        self._retained = []
         self.retains_batches = self._may_retain(sums)
 
     def gradient_group(self, sums: Sums) -> CollectiveGroup | None:

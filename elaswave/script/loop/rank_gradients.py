@@ -2,7 +2,7 @@
 
 That is so with Accelerate and Fabric; with the Trainer and Lightning, each batch enters the exact sum by itself. The
 scales often don't fit in step 1, or when a gradient has grown more than 32 times. For that case, a rank keeps its
-gradients until the step's batches are done, and can sum them again.
+gradients until the step's batches are done, and can sum them again; see `PassState`.
 
 Above 2^28 elements, a worker doesn't keep a step's gradients. If the scales of the exact sums then don't fit, that step
 is computed again, and a message says so. An unedited script of the Trainer or Lightning keeps its gradients within the
@@ -15,7 +15,6 @@ import torch
 from torch import nn
 
 from elaswave.script.kept import clear_gradients
-from elaswave.state.numerics.sums import Sums
 
 RETAINED_MAX = 1 << 28  # elements of the gradients of a rank's batches in a step, which it keeps until the scales fit
 
@@ -72,23 +71,3 @@ class RankGradients:
             parameter = self._parameters[index]
             earlier = self._sums.pop(index)
             parameter.grad = earlier if parameter.grad is None else earlier + parameter.grad
-
-
-class RetainedGradients:
-    """The gradients of this worker's batches, kept so that other scales need no further computation."""
-
-    def __init__(self) -> None:
-        self._batches = list[tuple[float, list[torch.Tensor | None]]]()
-
-    def add(self, sums: Sums, weight: float) -> None:
-        """Hold on to the present gradients, which enter the sums with this weight."""
-        self._batches.append((weight, [parameter.grad for parameter in sums.parameters]))
-
-    def sum_again(self, sums: Sums, num_batches: int) -> None:
-        """Begin the sums of a step with so many batches anew, and add the kept gradients."""
-        sums.begin(num_batches)
-        for number, (weight, gradients) in enumerate(self._batches, 1):
-            sums.prepare_batch()
-            for parameter, gradient in zip(sums.parameters, gradients, strict=True):
-                parameter.grad = gradient
-            sums.accumulate(weight, is_last=number == len(self._batches), may_overwrite=False)

@@ -197,7 +197,7 @@ class Reduction:
             if not is_stale:
                 sums.rescale(largest)
             if self._pass.retains_batches and not is_stale:
-                self._pass.retained.sum_again(sums, len(self._step.batches))
+                self._pass.sum_again(sums)
             elif not loop.gradients.sum_again():
                 if loop.ranks.sharded.are_complete or (loop.ranks.are_real and not is_stale):
                     loop.hints.tell_any_script("rescaled", RESCALED.format(step=self._step.number))
