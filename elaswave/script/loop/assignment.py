@@ -36,14 +36,9 @@ class BatchAssignment:
     def __init__(self, workers: "ActiveWorkers", ranks: "Ranks") -> None:
         self._workers = workers
         self._ranks = ranks
-        self.all_batches = range(0)
-        self.num_fillers = 0
         self.current = 0
-        self.counts = True
-        self.done: dict[int, dict[str, Any]] = {}
-        self._filled = set[int]()
-        self._is_of_step = True
         self._redistributed: tuple[int, Computed] = -1, ()  # the agreement count at the last failure, and who had what
+        self.begin(0)
 
     def begin(self, batches: int, *, is_of_step: bool = True) -> None:
         """Start a pass over so many batches, of which none is computed yet.
@@ -58,8 +53,8 @@ class BatchAssignment:
 
     def begin_anew(self) -> None:
         """Forget which batches of the pass this worker has computed."""
-        self.done = {}
-        self._filled = set()
+        self.done: dict[int, dict[str, Any]] = {}
+        self._filled = set[int]()
 
     def fill_last_round(self, ranks: int) -> None:
         """Add filler batches so that each of so many ranks has a batch in the last round, as under torchrun.

@@ -18,7 +18,7 @@ from elaswave.base.user_code import name_of
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.script.loop.main_restart import main_restart
 from elaswave.script.loop.main_tasks import main_tasks
-from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, try_write
+from elaswave.script.loop.outside_training import ANOTHER_HAS_FAILED, OutsideTraining, try_write, value_of_main
 from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
 from elaswave.script.loop.succession import as_successor
@@ -83,12 +83,10 @@ class Files:
             main_tasks.pass_point(f"job.on_main for {name}")
             if as_successor.is_main and loop.replay.is_at_pending:
                 as_successor.result = try_work()
-            value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
+            recorded = loop.replay.take(ReplayKind.RESULT) or (None, "")
             as_successor.result = None
             loop.replay.resume()
-            if why:
-                raise RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
-            return value
+            return value_of_main(recorded)
         if loop.is_catching_up:
             return self._results_of_main.get(name)
 

@@ -227,7 +227,7 @@ class Gradients:
         )
 
     def forget_determinism_check(self) -> None:
-        """Drop the digests and recordings of the determinism check, without comparing them."""
+        """Drop the digests and recordings of the determinism check."""
         self._flows = []
         self._first_digests = None
         self._second_digests = None
@@ -247,8 +247,7 @@ class Gradients:
         assert self._sums is not None
         first = self._first_digests.results()
         second = self._second_digests.results()
-        self._first_digests = None
-        self._second_digests = None
+        self.forget_determinism_check()
         for index, parameter in enumerate(self._sums.parameters):
             if first.get(index) != second.get(index):
                 raise self._refuse(parameter)

@@ -32,9 +32,8 @@ class SuccessorRole:
         has_taken_over: the script has run so before, and has left the write sandbox.
     """
 
-    def __init__(self) -> None:
-        self.is_main = False
-        self.has_taken_over = False
+    is_main = False
+    has_taken_over = False
 
 
 class Point(NamedTuple):

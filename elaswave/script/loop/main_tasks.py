@@ -30,7 +30,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from elaswave.base.clock import Deadline
-from elaswave.base.log import Notices
+from elaswave.base.log import warn_once, worker_log
 from elaswave.base.topology import View
 from elaswave.core.interim import InterimMembership, interim_membership
 from elaswave.core.replacements import make_room_if_chosen
@@ -109,7 +109,6 @@ class MainTasks:
         self._assisted = list[int]()  # joint tasks, by number, while this worker waited at `_last_claim_position`
         self._meetings: Meetings | None = None  # since the last training
         self._announcer = Announcer()
-        self._notices = Notices()
         # The agreement count and the number of workers before the last recovery during a wait for the main worker.
         self._before_recovery = -1, 0
 
@@ -187,7 +186,7 @@ class MainTasks:
                 return
         if (view := self._view_without_main()) is not None:
             if (loop := self._loop()) is not None and loop.is_in_step:
-                self._tell(LEFT_OUT.format(step=loop.member.step + 1))
+                warn_once(worker_log, LEFT_OUT.format(step=loop.member.step + 1))
             else:
                 self._stands_in_for = view.main  # this may be the last chance to save the model
         if (loop := self.last_loop()) is not None:
@@ -348,13 +347,10 @@ class MainTasks:
         if self.is_main_in(loop):
             if is_of_script and main_restart.lacks_setup(member.client.newest_view):
                 main_restart.after_training(loop)
-            self._tell(successor.WITHOUT_SETUP.format(rank=member.rank))
+            warn_once(worker_log, successor.WITHOUT_SETUP.format(rank=member.rank))
         elif is_first_rank and main_restart.is_due(loop):
             place = f"in step {member.step + 1}" if loop.is_in_step else f"after step {member.step}"
-            self._tell(UNDONE.format(place=place))
-
-    def _tell(self, text: str) -> None:
-        self._notices.tell(text, text)
+            warn_once(worker_log, UNDONE.format(place=place))
 
     # -- barriers ------------------------------------------------------------------------------------------------
 

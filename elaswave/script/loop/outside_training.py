@@ -20,7 +20,7 @@ import json
 import time
 import zlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -91,7 +91,7 @@ class OutsideTraining:
             if is_main and not (path.exists() or as_successor.is_main):
                 main_tasks.pass_point(call)  # a successor of the main worker does it, if one is coming
             if path.exists():
-                return _read_result(path)
+                return value_of_main(json.loads(path.read_text(encoding="utf-8")))
             if is_main:
                 with main_tasks.standing_in():
                     return _work_and_write_result(work, path)
@@ -145,8 +145,9 @@ def _work_and_write_result(work: Callable[[], Any], path: Path) -> Any:
     return json.loads(text)[0]
 
 
-def _read_result(path: Path) -> Any:
-    value, why = json.loads(path.read_text(encoding="utf-8"))
+def value_of_main(result: Sequence[Any]) -> Any:
+    """Return the value in the result of the main worker's work, or raise RuntimeError if that work has failed."""
+    value, why = result
     if why:
         raise RuntimeError(f"{ANOTHER_HAS_FAILED}: {why}")
     return value

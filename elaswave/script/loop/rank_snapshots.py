@@ -202,7 +202,7 @@ class RankSnapshots:
         if members != self._members:
             self._members = members
             self._count = 0
-            self._samples.restart()
+            self._samples = VariableSamples()  # so that all count the same visits
             self._ring = neighbours_in(loop.workers, loop.member.config.snapshot.copies)
             self._sender_ranks = [loop.ranks.rank_of(workers.ids[peer]) for peer in self._ring.senders]
         return self.point is not None and self.point.serial[:-1] == members

@@ -190,7 +190,6 @@ class Successor(SuccessorRole):
     """
 
     def __init__(self) -> None:
-        super().__init__()
         self._handover: Handover | None = None
         self._name = ""  # of the last request
         self._request = Request(None, "", "", None)

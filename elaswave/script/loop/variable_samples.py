@@ -46,8 +46,3 @@ class VariableSamples:
 
     def clear(self) -> None:
         self._digests = {}
-
-    def restart(self) -> None:
-        """Forget all visits and digests when the members change, so that all count the same visits."""
-        self._visits.clear()
-        self.clear()
