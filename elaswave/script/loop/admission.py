@@ -312,12 +312,9 @@ class Admission:
         ranks = loop.ranks
         workers = self._workers
         world = self._member.world()
-        sent: Any = None
-        if workers.has_state:
-            sent = [ranks.snapshots.for_replacements(ranks.missing), None]
-        if workers.is_first:
-            sent[1] = ranks.catch_up.place_of_wait()
-        sent = states.broadcast(world, sent if workers.is_first else None, self._source(), self._member.device)
+        package = ranks.snapshots.for_replacements(ranks.missing) if workers.has_state else None
+        own_values = [package, ranks.catch_up.place_of_wait()] if workers.is_first else None
+        sent = states.broadcast(world, own_values, self._source(), self._member.device)
         survivors = [world.members.index(worker_id) for worker_id in workers.ids]
         own_paths = ranks.catch_up.paths_of_own(sent[0]) if world.rank in peers else ()
         if loop.kind.is_of_framework and not are_at_same_place:  # the survivors' framework has counted on

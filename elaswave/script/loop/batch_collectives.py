@@ -361,10 +361,11 @@ class BatchCollectives:
         own = {
             number: [[[*call] for call in calls], finished] for number, (calls, finished, _) in self._reports.items()
         }
-        reports = dict[int, Report]()
-        for of_worker in states.all_gather(loop.workers.group, own, loop.member.device):
-            for number, (calls, finished) in of_worker.items():
-                reports[number] = Report([*map(Call._make, calls)], finished)
+        reports = {
+            number: Report([*map(Call._make, calls)], finished)
+            for of_worker in states.all_gather(loop.workers.group, own, loop.member.device)
+            for number, (calls, finished) in of_worker.items()
+        }
         knowledge = dict[RoundPosition, Knowledge]()
         for first in loop.assignment.all_batches[:: self.round_size]:
             of_round = [reports.get(number, Report((), False)) for number in range(first, first + self.round_size)]

@@ -36,7 +36,7 @@ class CarriedGradients:
         self.is_on = False
         self._hidden: Gradients = {}
         self._are_shown = False
-        self._displaced: list[torch.Tensor | None] = []  # what the step's sums had put into `.grad`
+        self._displaced: Gradients = {}  # what the step's sums had put into `.grad`
         self._watched: dict[int, tuple[torch.Tensor, int]] = {}  # each gradient as the script got it, and its version
 
     def _present(self) -> Gradients:
@@ -53,7 +53,7 @@ class CarriedGradients:
             return
         self._are_shown = True
         if self.is_on:
-            self._displaced = [parameter.grad for parameter in self._kept.parameters()]
+            self._displaced = self._present()
             self._set_gradients()
 
     def _set_gradients(self) -> None:
@@ -67,11 +67,10 @@ class CarriedGradients:
         """Take what the script has left of the carried gradients out of `.grad`, and put back what `show` displaced."""
         if self._are_shown and self.is_on:
             self._hidden = self._present()
-            displaced = dict(enumerate(self._displaced))
             for number, parameter in enumerate(self._kept.parameters()):
-                parameter.grad = displaced.get(number)
+                parameter.grad = self._displaced.get(number)
         self._are_shown = False
-        self._displaced = []
+        self._displaced = {}
         self._watched = {}
 
     def add(self) -> None:

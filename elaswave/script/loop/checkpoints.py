@@ -52,10 +52,9 @@ COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some o
 def save_if_due(loop: "Loop") -> None:
     """Save a checkpoint after a step if one is due, and let the check of resumed runs record the step."""
     loop.verification.record(is_noisy=loop.gradients.is_noisy)
-    if not loop.member.checkpoints.is_due(loop.member.step):
-        return
-    loop.verification.note_checkpoint()
-    save_step(loop)
+    if loop.member.checkpoints.is_due(loop.member.step):
+        loop.verification.note_checkpoint()
+        save_step(loop)
 
 
 def save_step(loop: "Loop") -> None:

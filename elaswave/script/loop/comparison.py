@@ -128,8 +128,9 @@ class StateComparison:
         workers = self._workers
         joined_at = workers.gather("tells when it has joined", workers.agreements_at_joining)
         oldest = min(joined_at)
-        of_oldest = [report for report, at in zip(reports, joined_at, strict=True) if at == oldest]
-        states_of_oldest = [(report["weights"], report["others"]) for report in of_oldest]
+        states_of_oldest = [
+            (report["weights"], report["others"]) for report, at in zip(reports, joined_at, strict=True) if at == oldest
+        ]
         weights, others = states_of_oldest[0]
         if any(state != (weights, others) for state in states_of_oldest):
             return

@@ -61,9 +61,8 @@ class Regrouping:
 
     def take_recovery_fields(self) -> RecoveryFields:
         """Return the fields for the event of a recovery, and count this worker's arrival as reported."""
-        fields: RecoveryFields = {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": self._workers.bytes_received}
         self._loop.admission.is_unreported = False
-        return fields
+        return {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": self._workers.bytes_received}
 
     def _find_active(self, reports: Mapping[str, Any]) -> None:
         """Make the members with the state the active workers. If none has it, choose some to start the training."""

@@ -197,11 +197,10 @@ def add_up(results: Sequence[Sequence[Any]], num_batches: int) -> BatchTotals:
     if (numbers := [number for number, _, _ in in_order]) != [*range(num_batches)]:
         return BatchTotals(0.0, {}, {}, miscounted=numbers)
     weights = [weight for _, weight, _ in in_order]
-    logs = [log for _, _, log in in_order]
     means = dict[str, float]()
     totals = dict[str, float]()
-    for name in sorted({name for log in logs for name in log}):
-        weighted = [(weight, log[name]) for weight, log in zip(weights, logs, strict=True) if name in log]
+    for name in sorted({name for _, _, log in in_order for name in log}):
+        weighted = [(weight, log[name]) for _, weight, log in in_order if name in log]
         total_weight = sum(weight for weight, _ in weighted)
         weighted_sum = sum(weight * value for weight, value in weighted if weight)
         means[name] = weighted_sum / total_weight if total_weight else math.nan

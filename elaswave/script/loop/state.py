@@ -20,9 +20,21 @@ from elaswave.state.numerics.digests import Digests
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-INHERITED = ("journal", "journal_index", "skipped_paths", "causes", "values", "changes", "next_step")
-INHERITED += ("ranks", "of_first_rank", "framework_ranks", "lacks_variables")
-INHERITED += ("of_main", "written")
+INHERITED = (
+    "journal",
+    "journal_index",
+    "skipped_paths",
+    "causes",
+    "values",
+    "changes",
+    "next_step",
+    "ranks",
+    "of_first_rank",
+    "framework_ranks",
+    "lacks_variables",
+    "of_main",
+    "written",
+)
 """The entries of a checkpoint that describe the script; older checkpoints lack some. `next_step` is a file of its own,
 see `verification`."""
 LACKS_VARIABLES = "the checkpoint lacks the script's own variables, so a resumed run has only what its replay makes"
