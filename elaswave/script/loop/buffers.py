@@ -195,9 +195,8 @@ class Buffers:
     @property
     def has_moved(self) -> bool:
         """Whether a batch of this worker has changed statistics, or renormalised rows of an embedding."""
-        return any(statistics.has_moved for statistics in self._statistics) or any(
-            map(torch.any, self._embeddings.row_counts)
-        )
+        has_renormalised = any(map(torch.any, self._embeddings.row_counts))
+        return has_renormalised or any(statistics.has_moved for statistics in self._statistics)
 
     @torch.no_grad()
     def end_batch(self, number: int | None) -> None:
