@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from types import TracebackType
-from typing import NoReturn
+from typing import ClassVar, NoReturn
 
 from elaswave.base.log import worker_log
 from elaswave.base.user_code import is_user_code
@@ -49,6 +49,8 @@ CANNOT_RESTART = (
 class Fallback:
     """Handles a failed replay in one training, by ending this process so that a new one replays in another mode."""
 
+    watching: ClassVar["Fallback | None"] = None  # the one that handles uncaught errors
+
     def __init__(
         self, member: Member, workers: ActiveWorkers, replay: Replay, has_open_step: Callable[[], bool]
     ) -> None:
@@ -62,15 +64,13 @@ class Fallback:
 
     def watch(self) -> None:
         """Handle uncaught errors through `sys.excepthook`, which also covers a script without `with job:`."""
-        global _watching
-        _watching = self
+        Fallback.watching = self
         _install_excepthook()
 
     def close(self) -> None:
         """Stop handling uncaught errors."""
-        global _watching
-        if _watching is self:
-            _watching = None
+        if Fallback.watching is self:
+            Fallback.watching = None
 
     def on_error(self, error: BaseException | None) -> None:
         """Handle the error that ends the script. If a replay in another mode may help, this process ends here."""
@@ -170,9 +170,6 @@ def _is_plain_script() -> bool:
     return path.suffix == ".py" and is_user_code(str(path)) and not sys.flags.interactive
 
 
-_watching: Fallback | None = None
-
-
 @cache
 def _install_excepthook() -> None:
     sys.excepthook = partial(_on_uncaught_error, sys.excepthook)
@@ -181,6 +178,6 @@ def _install_excepthook() -> None:
 def _on_uncaught_error(
     show: Callable[..., object], kind: type[BaseException], error: BaseException, trace: TracebackType | None
 ) -> None:
-    if _watching is not None:
-        _watching.on_error(error)
+    if Fallback.watching is not None:
+        Fallback.watching.on_error(error)
     show(kind, error, trace)

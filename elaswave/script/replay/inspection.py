@@ -225,17 +225,15 @@ class Inspector:
         self._num_inspected_steps += num_steps
         if present is None or any(report.has_failed for report in reports):
             self._note_causes([UNINSPECTED], num_steps)
-            return
-        if all(report.has_other_structure for report in reports):
+        elif all(report.has_other_structure for report in reports):
             self._note_causes(findings.structure, num_steps)
-            return
-        if not self._counts_alike or any(report.has_other_stacks for report in reports):  # a replay may be any rank
+        elif not self._counts_alike or any(report.has_other_stacks for report in reports):  # a replay may be any rank
             self._note_causes([AROUND_NEXT], num_steps)
-            return
-        changed_everywhere = set.intersection(*({*report.changed} for report in reports))
-        paths = {path for path in findings.values if short_digest(path) in changed_everywhere}
-        self._only_here = Findings(findings.structure, findings.values - paths)
-        self._loop.replay.journal.add_skip(self._skip_since(last, inspection, paths, present))
+        else:
+            changed_everywhere = set.intersection(*({*report.changed} for report in reports))
+            paths = {path for path in findings.values if short_digest(path) in changed_everywhere}
+            self._only_here = Findings(findings.structure, findings.values - paths)
+            self._loop.replay.journal.add_skip(self._skip_since(last, inspection, paths, present))
 
     def _note_causes(self, paths: Sequence[str], num_steps: int) -> None:
         """Count the paths that keep `num_steps` steps from being skipped, and warn once if a path keeps doing so."""

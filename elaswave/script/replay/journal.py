@@ -81,7 +81,11 @@ class Journal:
     def append(self, events: Sequence[Any]) -> None:
         """Add a line that is still to be read."""
         # One call for a line with many large results would hold the interpreter lock, and so stop the heartbeats.
-        self._append_line(f"[{','.join(map(_ENCODER.encode, events))}]".encode())
+        line = f"[{','.join(map(_ENCODER.encode, events))}]".encode()
+        self._tail.append(line)
+        self._tail_bytes += len(line)
+        if self._tail_bytes >= BLOCK_BYTES:
+            self._close_tail()
 
     def truncate(self, count: int) -> None:
         """Keep only the first `count` lines.
@@ -96,12 +100,6 @@ class Journal:
         del self._tail[count - self._tail_first :]
         self._tail_bytes = sum(map(len, self._tail))
         self.position = count
-
-    def _append_line(self, line: bytes) -> None:
-        self._tail.append(line)
-        self._tail_bytes += len(line)
-        if self._tail_bytes >= BLOCK_BYTES:
-            self._close_tail()
 
     def _close_tail(self) -> None:
         """Compress the lines after the last block into a new block."""

@@ -37,23 +37,11 @@ class Newcomer:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._member = loop.member
+        self.member = loop.member
         self._workers = loop.workers
         self._clock = loop.member.recorder.clock
         self._report_at_s = 0.0
         self._print_at_s: float | None = None
-
-    @property
-    def steps(self) -> int:
-        return self._member.step
-
-    @property
-    def training_index(self) -> int:
-        return self._member.training_index
-
-    @property
-    def device(self) -> torch.device:
-        return self._member.device
 
     @property
     def is_past_safe_point(self) -> bool:
@@ -66,7 +54,7 @@ class Newcomer:
         It gets a survivor's events as the main worker's successor, or enters the job (after its wait as a standby), or
         asks the others to admit it. `can_join`: the script is between two steps.
         """
-        member = self._member
+        member = self.member
         if member.view is None and as_successor.get_events(self._loop):
             return
         if member.view is None and arrival.is_spare() and isinstance(member.client, NodeClient):
@@ -85,7 +73,7 @@ class Newcomer:
 
         So no worker waits for this process for long, or takes it for hung.
         """
-        member = self._member
+        member = self.member
         now_s = self._clock.monotonic()
         if member.view is None or now_s < self._report_at_s:
             return
@@ -106,9 +94,9 @@ class Newcomer:
         if self._print_at_s is not None and now_s < self._print_at_s:
             return
         if self._print_at_s is not None and (self._workers.is_first or not replay.is_resuming):
-            who = "the resumed run" if replay.is_resuming else f"the new worker of rank {self._member.rank}"
+            who = "the resumed run" if replay.is_resuming else f"the new worker of rank {self.member.rank}"
             share = replay.journal.position / len(replay.journal)
-            worker_log.info(f"{who} replays past steps: {self.steps:,} are done ({share:.0%})")
+            worker_log.info(f"{who} replays past steps: {self.member.step:,} are done ({share:.0%})")
         self._print_at_s = now_s + PRINT_EVERY_S
 
     def _stand_by(self, client: NodeClient) -> None:
@@ -129,7 +117,7 @@ class Newcomer:
 
     def _becomes_copy(self, client: NodeClient) -> bool:
         """Fork the next standby before this one takes its rank, and return whether this process is the fork."""
-        member = self._member
+        member = self.member
 
         def let_go() -> None:
             member.mesh.close()

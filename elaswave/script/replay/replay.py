@@ -5,9 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import Any, NamedTuple, Protocol
-
-import torch
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
@@ -23,6 +21,9 @@ from elaswave.script.replay.modes import Mode
 from elaswave.script.replay.numbers import Noted, Numbers
 from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.replay.newcomer import Newcomer
 
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
@@ -73,26 +74,6 @@ class ReplayEvent(NamedTuple):
     values: Any
 
 
-class Follower(Protocol):
-    """What brings a replay its lines, and keeps its process in the job meanwhile; see `Newcomer`."""
-
-    @property
-    def steps(self) -> int: ...
-
-    @property
-    def training_index(self) -> int: ...
-
-    @property
-    def device(self) -> torch.device: ...
-
-    @property
-    def is_past_safe_point(self) -> bool: ...
-
-    def wait(self, *, can_join: bool) -> None: ...
-
-    def keep_up(self) -> None: ...
-
-
 class Replay:
     """One process's side of the journal; it outlasts the trainings of its script.
 
@@ -110,7 +91,7 @@ class Replay:
     """
 
     _workers: ActiveWorkers | None = None
-    _newcomer: Follower
+    _newcomer: "Newcomer"
 
     def __init__(self, setting: ScriptState, as_successor: SuccessorRole) -> None:
         self._as_successor = as_successor
@@ -142,11 +123,11 @@ class Replay:
         self._first_line = 0  # where the present training begins in the journal
         self._stored_until = 0  # where the part of the journal ends that goes into checkpoints
 
-    def begin_training(self, workers: ActiveWorkers, newcomer: Follower, *, is_later: bool) -> None:
+    def begin_training(self, workers: ActiveWorkers, newcomer: "Newcomer", *, is_later: bool) -> None:
         """Attach the replay to a training. If that `is_later` than the script's first, record or replay its start."""
         self._workers = workers
         self._newcomer = newcomer
-        self._training_index = newcomer.training_index
+        self._training_index = newcomer.member.training_index
         self._is_ending = False
         self.is_skipping = False
         self.was_resumed = False
@@ -287,7 +268,7 @@ class Replay:
         return states.as_text_or_shapes(value, self.limit_of(bytes_max))
 
     def decode(self, encoded: Any) -> Any:
-        return states.from_text(encoded, self._newcomer.device) if isinstance(encoded, str) else encoded
+        return states.from_text(encoded, self._newcomer.member.device) if isinstance(encoded, str) else encoded
 
     # -- taking --------------------------------------------------------------------------------------------------
 
@@ -364,7 +345,7 @@ class Replay:
             return False
         while (event := self.peek()) is not None and event.kind != kind:
             if self.journal.position > self._lenient_until:
-                own = f"{ACTIVITIES[kind]} after {self._newcomer.steps} steps"
+                own = f"{ACTIVITIES[kind]} after {self._newcomer.member.step} steps"
                 of_others = ACTIVITIES[ReplayKind(event.kind)]
                 raise Differs(f"{own}, where the script of the others {of_others}. {REMEDY}")
             if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT, ReplayKind.COLLECTIVE):

@@ -131,9 +131,11 @@ class ReplayedSteps:
         self.has_entered = True
         loop.status.index = beginning["index"]
         seed, script_seed = beginning["seeds"]
-        loop.move_to(beginning["step"], steps_before=beginning["before"], seed=seed, script_seed=script_seed)
         loop.move_to(
             beginning["step"],
+            steps_before=beginning["before"],
+            seed=seed,
+            script_seed=script_seed,
             first_set_epoch=beginning.get(SET_EPOCH_KEY, ENDLESS),
             first_epoch_by_shards=beginning.get(SHARDS_KEY, ENDLESS),
         )
