@@ -199,7 +199,7 @@ class Batches:
             seed_all(self._seed, DATA, epoch, BEFORE_BATCHES, script_generators=generators_of([dataset]))
             dataset.set_epoch(number)
         if len(dataset) != samples_before and not self._has_stored_order:
-            self.forget_order()
+            self._order = None
 
     def _begin_pass(self, passes: int) -> None:
         """Call the `set_epoch` of iterable data before its pass with this number, if it is to be called."""
@@ -333,20 +333,14 @@ class Batches:
             return None
         return self._order.stored()
 
-    def forget_order(self) -> None:
-        """Forget the order of the present epoch, as the sampler or the data have changed."""
-        self._order = None
-
     def resume(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state.
 
         A run keeps the way in which it reads a stream: the bookmarks of lanes are a mapping, and others a list. States
         without `stream` are of iterable data that every worker read whole; with None, it has no bookmarks.
         """
-        self.forget_order()
         self._has_stored_order = bool(state.get("order"))
-        if state.get("order"):
-            self._order = Order.from_stored(state["order"])
+        self._order = Order.from_stored(state["order"]) if self._has_stored_order else None
         bookmarks = state.get("stream", [])
         if isinstance(self.stream, WholeStream) and self._streams_of_ranks(ENDLESS):
             self.stream.close()  # the run may have the order of an earlier release

@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any, Self
 
 import numpy as np
@@ -175,6 +176,7 @@ class SamplerReader:
 
     Attributes:
         length: the number of batches that the sampler tells.
+        restarted: returns a new reader, at the start of the same epoch.
     """
 
     def __init__(self, loader: Any, seed: int, epoch: int, *, is_of_rank: bool = False) -> None:
@@ -183,10 +185,9 @@ class SamplerReader:
         So every worker reads the same order. The sampler of a loader that `is_of_rank` sees the process group, and gets
         its epoch from the framework or the script.
         """
-        self._is_of_rank = is_of_rank
+        self.restarted: Callable[[], SamplerReader] = partial(SamplerReader, loader, seed, epoch, is_of_rank=is_of_rank)
         self._place: Callable[[], AbstractContextManager[None]] = nullcontext if is_of_rank else _without_ranks
         self._loader = loader
-        self._seed = seed
         self.epoch = epoch
         of_script = getattr(loader.batch_sampler, "whole_batches", loader.batch_sampler)  # an adapter may split these
         given = loader.sampler, of_script
@@ -213,9 +214,6 @@ class SamplerReader:
         batch_size = getattr(self._loader.batch_sampler, "batch_size", None)
         indices = (self.length or 0) * (batch_size if isinstance(batch_size, int) else 1)
         return indices > max(LISTED_MAX, 2 * (length_of(self._loader.dataset) or 0))
-
-    def restarted(self) -> "SamplerReader":
-        return SamplerReader(self._loader, self._seed, self.epoch, is_of_rank=self._is_of_rank)
 
     def permuted(self) -> PermutedBatches | None:
         """Return all batches if they can be computed without reading the sampler; otherwise None."""

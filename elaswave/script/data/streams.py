@@ -16,6 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import cached_property
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
@@ -389,16 +390,15 @@ class LaneReader:
         self._drop_last = loader.drop_last
         self._collate = loader.collate_fn
         self._open_lanes: dict[int, Lane] = {}
-        self._generators: OwnGenerators | None = None
 
     def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any, int]:
         """Return a batch, the lane's state after it if that is to be reported, and the number of its pass."""
         ((epoch, number),) = request
         batches_before, index = divmod(number, self._num_lanes)
-        generators = self._own_generators()
+        generators = self._own_generators
         lane = self._open_lanes.get(index)
         if lane is None or lane.epoch != epoch or lane.batches_read > batches_before:
-            lane = self._open_lane(index, epoch, batches_before)
+            lane = self._open_lanes[index] = self._open_lane(index, epoch, batches_before)
         with restoring(generators.keys):
             while True:
                 key = DATA, epoch, index, lane.batches_read
@@ -417,25 +417,22 @@ class LaneReader:
 
     def _open_lane(self, index: int, epoch: int, batches_before: int) -> Lane:
         """Open a lane at its last bookmark that doesn't lie beyond the wanted batch, or else at its start."""
-        state = None
-        for its_epoch, batches_read, *rest in self.bookmarks.get(str(index), []):
-            if its_epoch == epoch and batches_read <= batches_before:
-                state = [batches_read, *rest]
-        self._open_lanes[index] = self._new_lane(index, epoch, state)
-        return self._open_lanes[index]
+        bookmarks = self.bookmarks.get(str(index), [])
+        usable = [
+            [read, *rest] for its_epoch, read, *rest in bookmarks if its_epoch == epoch and read <= batches_before
+        ]
+        return self._new_lane(index, epoch, usable[-1] if usable else None)
 
     def _new_lane(self, index: int, epoch: int, state: Sequence[Any] | None) -> Lane:
         return Lane(self._data, index, self._num_lanes, epoch, state)
 
+    @cached_property
     def _own_generators(self) -> OwnGenerators:
-        """Return the random generators of the script's functions. The stream's own generators belong to its state."""
-        if self._generators is None:
-            functions = [
-                (getattr(part, "function", None), getattr(part, "fn_kwargs", None)) for part in _parts(self._data)
-            ]
-            self._generators = OwnGenerators()
-            self._generators.find({"functions": functions, "collate_fn": self._collate})
-        return self._generators
+        """The random generators of the script's functions. The stream's own generators belong to its state."""
+        functions = [(getattr(part, "function", None), getattr(part, "fn_kwargs", None)) for part in _parts(self._data)]
+        generators = OwnGenerators()
+        generators.find({"functions": functions, "collate_fn": self._collate})
+        return generators
 
 
 class WholeStream(Stream):
