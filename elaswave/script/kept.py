@@ -2,7 +2,7 @@
 
 import textwrap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from dataclasses import dataclass
 from itertools import compress, repeat
 from types import FunctionType
 from typing import Any
@@ -44,11 +44,11 @@ class UnloadableState(ConfigError, RuntimeError):
     """A model can't load its state. It is a RuntimeError, as torch's is, and lets an unedited script fall back."""
 
 
+@dataclass(eq=False)
 class KeptValues:
     """Gives a dict of the script's own values a `state_dict`, which is loaded in place."""
 
-    def __init__(self, values: dict[Any, Any]) -> None:
-        self.values = values
+    values: dict[Any, Any]
 
     def state_dict(self) -> dict[Any, Any]:
         return dict(self.values)
@@ -58,11 +58,11 @@ class KeptValues:
         self.values.update(state)
 
 
+@dataclass(eq=False)
 class KeptAttributes:
     """Gives an object without a `state_dict` one, made of those of its attributes that can be sent."""
 
-    def __init__(self, owner: Any) -> None:
-        self.owner = owner
+    owner: Any
 
     def state_dict(self) -> dict[str, Any]:
         return {name: value for name, value in attributes_of(self.owner).items() if states.is_storable(value)}
@@ -72,34 +72,18 @@ class KeptAttributes:
             set_attribute(self.owner, name, value)
 
 
+@dataclass(eq=False)
 class KeptGenerator:
     """Gives a random generator a `state_dict`."""
 
-    def __init__(self, generator: Any) -> None:
-        self._generator = generator
+    generator: Any
 
     def state_dict(self) -> dict[str, Any]:
-        return {"generator": rng.state_of(self._generator)}
+        return {"generator": rng.state_of(self.generator)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if "generator" in state:  # older checkpoints have only the attributes of a `random.Random`
-            rng.set_state(self._generator, state["generator"])
-
-
-@contextmanager
-def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
-    """Preserve an optimizer's parameter group objects while it loads a state.
-
-    Loading makes new groups, but the script may hold the old ones.
-    """
-    groups = kept_object.param_groups if isinstance(kept_object, Optimizer) else None
-    yield
-    if groups is not None and len(groups) == len(kept_object.param_groups):
-        for group, loaded in zip(groups, [*map(dict, kept_object.param_groups)], strict=True):
-            for option in group.keys() - loaded.keys():
-                del group[option]
-            group.update(loaded)
-        kept_object.param_groups = groups
+            rng.set_state(self.generator, state["generator"])
 
 
 def clear_gradients(parameters: Iterable[torch.Tensor]) -> None:
@@ -213,8 +197,18 @@ class Kept:
             self.load_one(kept_object, state)
 
     def load_one(self, kept_object: Any, state: Any) -> None:
-        with _keeping_group_objects(kept_object):
-            self._load_object(kept_object, state)
+        """Load a state into one kept object.
+
+        An optimizer keeps the objects of its parameter groups: loading makes new ones, but the script may hold the old.
+        """
+        groups = kept_object.param_groups if isinstance(kept_object, Optimizer) else None
+        self._load_object(kept_object, state)
+        if groups is not None and len(groups) == len(kept_object.param_groups):
+            for group, loaded in zip(groups, [*map(dict, kept_object.param_groups)], strict=True):
+                for option in group.keys() - loaded.keys():
+                    del group[option]
+                group.update(loaded)
+            kept_object.param_groups = groups
 
     def _load_object(self, kept_object: Any, state: Any) -> None:
         """Call an object's `load_state_dict`, and tolerate a model's complaint if it has that state afterwards.

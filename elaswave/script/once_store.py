@@ -11,6 +11,7 @@ import shutil
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -92,7 +93,7 @@ class OnceStore:
     def __init__(self, run_folder: Path | None) -> None:
         self._folder = run_folder and run_folder / FOLDER
         self._unwritten: dict[tuple[Span, str], bytes] = {}
-        self._notices = Notices()
+        self._warn = partial(Notices().tell, "storage")  # one topic, so only the first warning is shown
 
     def get(
         self, name: str, span: Span, step: int, work: Callable[[], Any], device: torch.device, saved: Path | None = None
@@ -151,10 +152,6 @@ class OnceStore:
             self._warn(f"{path} can't be kept ({error.strerror}); a worker that takes over its batch gets a new result")
             return False
         return True
-
-    def _warn(self, text: str) -> None:
-        """Log a warning, unless this store has logged one before."""
-        self._notices.tell("storage", text)
 
     def _spans(self) -> dict[Span, Path]:
         """Return the folders of kept results that exist on disk, by the range of steps that needs them."""
