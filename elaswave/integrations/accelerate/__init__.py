@@ -518,9 +518,9 @@ class Accelerator(accelerate.Accelerator):
         if self.__sharded is None:
             super().end_training()
             launched.release_job(self.__job)
-            return
-        for tracker in self.trackers:  # a sharded model needs the job and its process group until the script ends
-            tracker.finish()
+        else:  # a sharded model needs the job and its process group until the script ends
+            for tracker in self.trackers:
+                tracker.finish()
 
 
 def _copy_to_device(batch: Any, device: torch.device) -> Any:

@@ -285,12 +285,12 @@ class ShardedModels:
         for name, model, owners in _files_of(models, optimizers):
             if self.sharding.sharded_checkpoints:
                 save_by_shard(folder / name, model, owners)
-                continue
-            (owner,) = owners.values()
-            path = folder / _name_of_whole(name)
-            with showing_masters(models):
-                state = owner.state_dict()
-            write_on_main(self._job, state, partial(_save_file, path))
+            else:
+                (owner,) = owners.values()
+                path = folder / _name_of_whole(name)
+                with showing_masters(models):
+                    state = owner.state_dict()
+                write_on_main(self._job, state, partial(_save_file, path))
 
     def load(self, folder: Path, models: Sequence[nn.Module], optimizers: Sequence[AcceleratedOptimizer]) -> None:
         """Load the models and optimizers from a folder that `save` has written, by shard or unsharded.
@@ -301,15 +301,15 @@ class ShardedModels:
             if (folder / name).is_dir():
                 with showing_masters(models, are_written=True):
                     load_by_shard(folder / name, model, owners)
-                continue
-            if not (path := folder / _name_of_whole(name)).is_file():
+            elif (path := folder / _name_of_whole(name)).is_file():
+                (owner,) = owners.values()
+                owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
+            else:
                 reason = (
                     f"has neither {name}/ nor {path.name}: DeepSpeed's own checkpoints, and unsharded ones, aren't read"
                 )
                 remedy = "resume it with ELASWAVE_OWN_PROCESSES=1, or load only its weights"
                 raise NotElastic("a checkpoint", str(folder), reason, remedy)
-            (owner,) = owners.values()
-            owner.load_state_dict(torch.load(path, map_location="cpu", mmap=True, weights_only=True))
 
     def clip(self, models: Sequence[nn.Module]) -> None:
         """Clip the gradients if the config asks for it. Call this when the gradients of a step are complete."""

@@ -125,8 +125,12 @@ class DispatchedShare:
             return slice_tensors(batch, slice(start, start + rows.stop))
 
         calls = count()
-        options: Any = {"batch_size": None, "collate_fn": lambda batch: batch, "generator": torch.Generator()}
-        options["split_batches"] = self._splits_batches
+        options: Any = {
+            "batch_size": None,
+            "collate_fn": lambda batch: batch,
+            "generator": torch.Generator(),
+            "split_batches": self._splits_batches,
+        }
         dispatcher: Any = DataLoaderDispatcher(queue, _drop_last=self._loader.drop_last, slice_fn=own_rows, **options)
         dispatcher.state = SimpleNamespace(process_index=0, num_processes=self._ranks, device=torch.device("cpu"))
         return dispatcher
