@@ -261,9 +261,8 @@ class Elastic(_AnyTrainer):
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
         """Raise NotElastic, as the trials of a search have different lengths."""
-        reason = "is not elastic"
         remedy = "search with transformers' own Trainer, then train with this one"
-        raise NotElastic("trainer", "hyperparameter_search", reason, remedy)
+        raise NotElastic("trainer", "hyperparameter_search", "is not elastic", remedy)
 
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         """Restore the job's data from the checkpoint, choose how steps are computed, and run the Trainer's loop."""
@@ -333,7 +332,6 @@ class Elastic(_AnyTrainer):
         self.__progress.load_other_models(resume)
         stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
         job.keep(*(part for part in stateful if part is not None), *sharded_models or ())
-        self.__scales.attach_to(job)
         can_resume = self.__sharding is None or not self.__sharding.is_tensor_parallel
         self.__checkpoints.begin_training(resume, can_resume=can_resume)
         loader = self.__data.loader

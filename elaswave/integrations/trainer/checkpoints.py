@@ -101,7 +101,7 @@ class Checkpoints:
 
         If the main worker fails meanwhile, the next one writes. With `has_model`, `save_model` has run already.
         """
-        Scales.of(self.trainer).update_from_job()
+        self._update_scales()
 
         def save_checkpoint() -> dict[str, Any]:
             self.update_role()
@@ -123,7 +123,7 @@ class Checkpoints:
 
     def _save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
-        Scales.of(self.trainer).update_from_job()
+        self._update_scales()
         if not self._is_saved():
             with role.working_alone(as_main=True):
                 self._write_checkpoint(self.trainer.model_wrapped, None)
@@ -136,6 +136,11 @@ class Checkpoints:
         if not any(runtime.gather_at_stop(self._is_saved())):
             self._save_on_main(self.trainer.model_wrapped, None, is_at_stop=True)
         return f"{HOW_TO_RESUME} {self._folder}"
+
+    def _update_scales(self) -> None:
+        """Give `Scales` the job's present values for a checkpoint, once a training has begun."""
+        if self.progress is not None:
+            vars(Scales.of(self.trainer)).update(self._runtime.state())
 
     def _is_saved(self) -> bool:
         """Return whether the present step has a complete checkpoint already.

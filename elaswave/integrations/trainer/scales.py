@@ -1,15 +1,14 @@
 """What a job adds to the Trainer's own checkpoints."""
 
 import json
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
-from elaswave.integrations.interface.runtime import Runtime
-from elaswave.job import Job
 
-
+@dataclass(eq=False)
 class Scales(TrainerCallback, ExportableState):
     """Data for elastic training in the Trainer's checkpoints, so that a run can continue on any number of workers.
 
@@ -25,32 +24,19 @@ class Scales(TrainerCallback, ExportableState):
         step_size: the run's batch size and accumulation, if the script asks for others; see `keep_step_size`.
     """
 
-    def __init__(self) -> None:
-        self.workers = 1
-        self.exponents = list[int]()
-        self.position: dict[str, Any] | None = None
-        self.trackers: dict[str, str] = {}
-        self.generation: list[int] | None = None
-        self.step_size: list[int] | None = None
-        self._job: Job | None = None
-
-    def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_job": None}
+    workers: int = 1
+    exponents: list[int] = field(default_factory=list)
+    position: dict[str, Any] | None = None
+    trackers: dict[str, str] = field(default_factory=dict)
+    generation: list[int] | None = None
+    step_size: list[int] | None = None
 
     def state(self) -> dict[str, Any]:
-        return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
+        return {"args": {}, "attributes": dict(vars(self))}
 
     @staticmethod
     def of(trainer: Any) -> "Scales":
         return next(callback for callback in trainer.callback_handler.callbacks if isinstance(callback, Scales))
-
-    def attach_to(self, job: Job) -> None:
-        self._job = job
-
-    def update_from_job(self) -> None:
-        """Take the job's present values; called before a checkpoint is written."""
-        if self._job is not None:
-            self.__dict__.update(Runtime(self._job).state())
 
 
 def saved_scales(checkpoint: str | None) -> dict[str, Any]:
