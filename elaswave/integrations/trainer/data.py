@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.integrations.interface import data_parallel
 from elaswave.integrations.interface.launched import loading_as_rank, world
+from elaswave.integrations.trainer.attributes import Proxy
 from elaswave.script.data.order import length_of
 from elaswave.script.data.rank_data import rank_data_of
 from elaswave.script.legacy import corrections
@@ -49,7 +50,7 @@ class EpochData:
             with world.alone():
                 batches = self.limit or length_of(self._prepared)
             rounds = batches and data_parallel.rounds_in(batches, self.data_ranks)
-        return own if rounds is None else _Shortened(own, rounds)
+        return own if rounds is None else _Shortened(own, rounds=rounds)
 
     def seed_sampler(self, args: Any) -> None:
         """Seed the random sampler with `args.seed`, unless the arguments have a `data_seed`.
@@ -94,18 +95,11 @@ class EpochData:
         )
 
 
-class _Shortened:
-    """A proxy of a loader that reports another length."""
-
-    def __init__(self, loader: Any, length: int) -> None:
-        self._loader = loader
-        self._length = length
+class _Shortened(Proxy):
+    """A proxy of a loader that reports its `rounds` as its length."""
 
     def __len__(self) -> int:
-        return self._length
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        return self.rounds
 
 
 def position_without_skip(saved: Mapping[str, Any] | None, step: int, per_epoch: int, seed: int) -> dict[str, Any]:

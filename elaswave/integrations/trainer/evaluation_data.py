@@ -21,8 +21,14 @@ from elaswave.integrations.trainer.loaders import checked_whole_of, is_prepared
 from elaswave.script.data.streams import NO_BATCH
 
 NO_REMAINDER = -1  # Accelerate's value for a last round without padding
-LOADER_OPTIONS = ("num_workers", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context")
-LOADER_OPTIONS += ("prefetch_factor",)
+LOADER_OPTIONS = (
+    "num_workers",
+    "pin_memory",
+    "timeout",
+    "worker_init_fn",
+    "multiprocessing_context",
+    "prefetch_factor",
+)
 UNDIVIDED = (
     "the evaluation's loader has batch_size=None, so every rank gets all of its batches; under torchrun each gets a "
     "part, and predictions aren't repeated. Give it a batch size"

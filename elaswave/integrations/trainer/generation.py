@@ -6,7 +6,7 @@ So all gather the unsharded weights first, as TRL does with ZeRO-3, and then eac
 
 import functools
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -84,16 +84,14 @@ def _is_gathered_by_script(model: nn.Module) -> bool:
     return any(map(is_gathered, model.parameters())) and not any(map(is_sharded, model.parameters()))
 
 
-@contextmanager
-def unsharded_weights(trainer: Any, job: Job) -> Iterator[None]:
+def unsharded_weights(trainer: Any, job: Job) -> AbstractContextManager[None]:
     """Gather the unsharded weights of a trainer's models, so that forward passes here need no other worker.
 
     All workers must enter this context together.
 
     Raises StepAbandoned if a worker has failed: nothing must be generated, sent or kept with what was gathered.
     """
-    with _gathered(job, [trainer.model, *other_modules(trainer).values()] if trainer.model in _sharded else ()):
-        yield
+    return _gathered(job, [trainer.model, *other_modules(trainer).values()] if trainer.model in _sharded else ())
 
 
 @contextmanager

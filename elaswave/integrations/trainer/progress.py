@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers.trainer_callback import ExportableState, TrainerControl
+from transformers.trainer_callback import ExportableState
 
 from elaswave.integrations.trainer import state_text
 from elaswave.integrations.trainer.metrics import TOKEN_COUNT, metric_lists
@@ -173,7 +173,6 @@ class Progress:
             setattr(trainer, name, torch.tensor(value, device=trainer.args.device) if name == "_tr_loss" else value)
 
     def _callbacks(self) -> list[Any]:
-        """Return the callbacks that have a state to save, such as early stopping, without `TrainerControl`."""
+        """Return the callbacks that have a state to save, such as early stopping."""
         callbacks = self._trainer.callback_handler.callbacks
-        with_state = [callback for callback in callbacks if isinstance(callback, ExportableState)]
-        return [callback for callback in with_state if not isinstance(callback, TrainerControl)]
+        return [callback for callback in callbacks if isinstance(callback, ExportableState)]

@@ -6,7 +6,8 @@ All workers learn what it has changed, so that any of them can still compute any
 import copy
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -94,32 +95,32 @@ class SampledSteps(TrainerSteps):
             yield _edited(inputs, *copy.deepcopy(edits[turn])), items
 
 
+@dataclass(frozen=True, eq=False)
 class _Sampling:
     """One step's calls of `get_batch_samples`, computed as a `Round`. `load` returns a batch by its number."""
 
-    def __init__(self, trainer: Any, load: Callable[[int], Any], step: Step, ranks: int) -> None:
-        self._trainer = trainer
-        self._load = load
-        self._step = step
-        self._num_batches = len(step.batches)
-        self._ranks = ranks
+    trainer: Any
+    load: Callable[[int], Any]
+    step: Step
+    ranks: int
 
     def mark(self) -> Callable[[], None]:
-        return mark_attributes(self._trainer)
+        return mark_attributes(self.trainer)
 
     def compute(self, rank: int, before_work: BeforeWork) -> tuple[Any, ...]:
         """Sample a rank's batches, and return the fields of its `RankSamples`."""
-        trainer = self._trainer
+        trainer = self.trainer
         device = trainer.args.device
-        numbers = range(rank, math.ceil(self._num_batches / self._ranks) * self._ranks, self._ranks)
-        given = [send_to_device(copy.deepcopy(self._load(number)), device) for number in numbers]
+        num_batches = len(self.step.batches)
+        numbers = range(rank, math.ceil(num_batches / self.ranks) * self.ranks, self.ranks)
+        given = [send_to_device(copy.deepcopy(self.load(number)), device) for number in numbers]
         # Keeps the values alive, so that their ids aren't reused.
         entries = [dict(batch) if isinstance(batch, Mapping) else {} for batch in given]
         versions = [{key: _version_of(value) for key, value in batch.items()} for batch in entries]
         before = dict(vars(trainer))
         # At the start of a later epoch, a prepared loader still shows the end of the one before.
-        self._show_end(self._step.epoch > 0 and self._step.batches.start == 0)
-        with self._without_count_of_filler(has_filler=numbers[-1] >= self._num_batches):
+        self._show_end(self.step.epoch > 0 and self.step.batches.start == 0)
+        with self._without_count_of_filler(has_filler=numbers[-1] >= num_batches):
             batches, items = trainer.get_batch_samples(self._as_loader_yields(given), len(given), device)
         check_same_number(batches, len(given))
         edits = [*map(_edit_of, batches, versions)]
@@ -131,17 +132,16 @@ class _Sampling:
     def _as_loader_yields(self, batches: Sequence[Any]) -> Iterator[Any]:
         """Yield the batches, and set `end_of_dataloader` at the epoch's last one, as a prepared loader does."""
         for number, batch in enumerate(batches, 1):
-            self._show_end(self._step.ends_epoch and number == len(batches))
+            self._show_end(self.step.ends_epoch and number == len(batches))
             yield batch
 
     def _show_end(self, has_ended: bool) -> None:
-        if isinstance(loader := self._trainer.callback_handler.train_dataloader, DataLoaderStateMixin):
+        if isinstance(loader := self.trainer.callback_handler.train_dataloader, DataLoaderStateMixin):
             loader.end_of_dataloader = has_ended
 
-    @contextmanager
-    def _without_count_of_filler(self, *, has_filler: bool) -> Iterator[None]:
+    def _without_count_of_filler(self, *, has_filler: bool) -> AbstractContextManager[None]:
         """Let the Trainer count no items in the rank's last batch, if that only fills an epoch's last round."""
-        count = self._trainer._get_num_items_in_batch
+        count = self.trainer._get_num_items_in_batch
 
         def count_others(batches: Sequence[Any], *rest: Any, **more: Any) -> Any:
             *others, filler = batches
@@ -150,8 +150,7 @@ class _Sampling:
                 filler = {**filler, **{key: torch.full_like(filler[key], IGNORED) for key in labelled}}
             return count([*others, filler], *rest, **more)
 
-        with replaced(self._trainer, **({"_get_num_items_in_batch": count_others} if has_filler else {})):
-            yield
+        return replaced(self.trainer, **({"_get_num_items_in_batch": count_others} if has_filler else {}))
 
 
 def _version_of(value: Any) -> Any:

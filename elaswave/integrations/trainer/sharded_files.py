@@ -14,8 +14,8 @@ writes bfloat16.
 
 import json
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -33,7 +33,6 @@ from elaswave.integrations.sharding.exports import has_adapters, prepare_exports
 from elaswave.integrations.sharding.request import Sharding
 from elaswave.integrations.sharding.states import accept_whole_state
 from elaswave.integrations.sharding.variables import show_plugins
-from elaswave.integrations.trainer.attributes import replaced
 from elaswave.integrations.trainer.checkpoint_shards import (
     SHARDS_FOLDER,
     mark_unfinished,
@@ -70,10 +69,8 @@ class ShardedFiles:
             prepare_exports(trainer.model, job)
         if sharding.origin.startswith("FSDP") and not trainer.is_fsdp_enabled:  # scripts choose a type for `save_model`
             show_plugins(trainer.accelerator, fsdp_plugin=SimpleNamespace(set_state_dict_type=lambda *_, **__: None))
-        accept_whole_state(trainer.model)
-        for model in self._other_models.values():
-            accept_whole_state(model)
-        accept_whole_state(trainer.optimizer)
+        for owner in (trainer.model, *self._other_models.values(), trainer.optimizer):
+            accept_whole_state(owner)
 
     @property
     def engine(self) -> ShardedEngine:
@@ -92,12 +89,10 @@ class ShardedFiles:
 
     # -- saving ----------------------------------------------------------------------------------------------------
 
-    @contextmanager
-    def for_checkpoint(self) -> Iterator[None]:
+    def for_checkpoint(self) -> AbstractContextManager[None]:
         """Let `save_model` write the model of a checkpoint in this context, before `save_checkpoint` adds the rest."""
         state_files.finish_saves(self.engine)
-        with replaced(self, is_for_checkpoint=True):
-            yield
+        return assigned(self, is_for_checkpoint=True)
 
     @property
     def _are_weights_wanted(self) -> bool:
@@ -139,15 +134,12 @@ class ShardedFiles:
         if is_at_stop:  # time is short; but this step's periodic checkpoint keeps its weights, which may be the best
             is_wanted = self._job.on_main(lambda: any(folder.glob("*.safetensors")))
         has_weights = is_wanted or has_adapters(self._trainer.model)
-        limit = args.save_total_limit
 
         def write_checkpoint() -> None:
             self._job.member.ownership.confirm()
             mark_unfinished(folder, self._job.member.checkpoints.run)
-            try:
+            with assigned(args, save_total_limit=args.save_total_limit):  # `write_scheduler` clears it
                 write()
-            finally:
-                args.save_total_limit = limit  # `write_scheduler` has cleared it
             if not has_weights:
                 (folder / SAFE_WEIGHTS_NAME).unlink(missing_ok=True)  # it would load as a model with random weights
 
@@ -193,11 +185,7 @@ class ShardedFiles:
 
         `is_writing` is set meanwhile, so that a `save_model` within `write` doesn't gather again.
         """
-
-        def write_once() -> None:
-            with assigned(self, is_writing=True):
-                write()
-
+        write_once = assigned(self, is_writing=True)(write)
         write_whole_model(self._job, self._trainer.model, write_once, has_weights=has_weights, in_bf16=in_bf16)
 
 

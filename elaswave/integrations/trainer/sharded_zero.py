@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
@@ -29,21 +30,21 @@ class TrueForScript:
         return is_script_reading("")  # no name: only a direct read by the script counts
 
 
+@dataclass(frozen=True, eq=False)
 class ConfigForScript:
     """A stand-in for transformers' DeepSpeed config, which shows ZeRO only to the script's own code.
 
     It answers `is_deepspeed_zero3_enabled` and `deepspeed_config`. transformers holds it weakly.
     """
 
-    def __init__(self, zero: ZeroConfig) -> None:
-        self._zero = zero
+    zero: ZeroConfig
 
     def is_zero3(self) -> bool:
-        return self._zero.stage == 3 and is_script_reading("is_deepspeed_zero3_enabled")
+        return self.zero.stage == 3 and is_script_reading("is_deepspeed_zero3_enabled")
 
     @property
     def config(self) -> Any:
-        return self._zero.given if is_script_reading("deepspeed_config") else None
+        return self.zero.given if is_script_reading("deepspeed_config") else None
 
 
 def act_as_deepspeed(trainer: Any, job: Job, sharding: Sharding) -> None:

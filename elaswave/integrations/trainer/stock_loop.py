@@ -8,6 +8,7 @@ and in a smaller job some of the missing ranks'. The loop is entered for each st
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -41,51 +42,41 @@ def stock_function_of(run_epoch: Any) -> Callable[..., None]:
     return function
 
 
+@dataclass(eq=False)
 class StockStep:
     """One step in the Trainer's loop.
 
-    Args:
+    Attributes:
         update_role: tells the callbacks whether this is the main worker.
         after_step: called when the step has been logged, evaluated and saved.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        job: Job,
-        step: Step,
-        computation: TrainerSteps,
-        progress: Progress,
-        *,
-        update_role: Callable[[], None],
-        after_step: Callable[[], None],
-    ) -> None:
-        self._trainer = trainer
-        self._job = job
-        self._step = step
-        self._computation = computation
-        self._progress = progress
-        self._update_role = update_role
-        self._after_step = after_step
-        self._rounds: Iterator[None] = iter(())
-        self._deferred_stops = dict[str, bool]()
-        self._epoch_after = 0.0
+    trainer: Any
+    job: Job
+    step: Step
+    computation: TrainerSteps
+    progress: Progress
+    update_role: Callable[[], None]
+    after_step: Callable[[], None]
+    _rounds: Iterator[None] = field(init=False)  # set by `run`
+    _epoch_after: float = field(init=False)  # likewise
+    _deferred_stops: dict[str, bool] = field(init=False, default_factory=dict)
 
     def run(self, run_epoch: Callable[..., None], *, model: Any, steps_in_epoch: int, **arguments: Any) -> bool:
         """Run the step in `run_epoch`, the Trainer's function, and return whether that has ended the epoch, too.
 
         Raises StepAbandoned if a worker of a sharded model fails meanwhile.
         """
-        step = self._step
-        self._progress.resume()
-        leave_if_abandoned(self._job)
-        self._update_role()
-        self._rounds = self._computation.compute(model, step)
-        self._epoch_after = step.epoch + math.ceil(step.batches.stop / self._computation.ranks) / steps_in_epoch
+        step = self.step
+        self.progress.resume()
+        leave_if_abandoned(self.job)
+        self.update_role()
+        self._rounds = self.computation.compute(model, step)
+        self._epoch_after = step.epoch + math.ceil(step.batches.stop / self.computation.ranks) / steps_in_epoch
         arguments |= {
             "epoch": step.epoch,
             "train_dataloader": (),
-            "steps_in_epoch": self._computation.substeps_in(step),
+            "steps_in_epoch": self.computation.substeps_in(step),
             "num_update_steps_per_epoch": 1,
             "resume_from_checkpoint": None,  # the job skips the batches, and seeds each
         }
@@ -97,13 +88,13 @@ class StockStep:
     def _view_of_trainer(self) -> Proxy:
         """Return the proxy that the Trainer's loop gets as `self`, which routes its main calls to this object."""
         handler = Proxy(
-            self._trainer.callback_handler,
+            self.trainer.callback_handler,
             on_substep_end=self._end_substep,
             on_step_end=self._end_step,
             on_epoch_end=self._end_epoch,
         )
         return Proxy(
-            self._trainer,
+            self.trainer,
             callback_handler=handler,
             get_batch_samples=self._sample,
             training_step=self._compute_round,
@@ -121,23 +112,23 @@ class StockStep:
 
     def _sample(self, *_: Any) -> tuple[list[None], None]:
         """Return a placeholder for each substep, as a failure may yet change which batches this worker computes."""
-        with _as_if_iterated(self._trainer.callback_handler.train_dataloader, self._step):
-            self._computation.sample(self._step)
-        return [None] * self._computation.substeps_in(self._step), None
+        with _as_if_iterated(self.trainer.callback_handler.train_dataloader, self.step):
+            self.computation.sample(self.step)
+        return [None] * self.computation.substeps_in(self.step), None
 
     def _compute_round(self, *_: Any) -> torch.Tensor:
         """Replace `training_step`: compute batches until hooks are due, or the step's gradients are summed."""
-        vars(self._trainer.control).update(self._deferred_stops)
-        gradient_state = self._trainer.accelerator.gradient_state
+        vars(self.trainer.control).update(self._deferred_stops)
+        gradient_state = self.trainer.accelerator.gradient_state
         is_last = gradient_state.sync_gradients
         next(self._rounds, None)
         gradient_state._set_sync_gradients(is_last)
-        self._update_role()
+        self.update_role()
         return torch.zeros((), device="cpu")  # `TrainerSteps` adds up the real loss
 
     def _end_substep(self, *arguments: Any) -> Any:
         """Call `on_substep_end`. A stop waits for the step's end, as the other workers need this one's batches."""
-        control = self._trainer.callback_handler.on_substep_end(*arguments)
+        control = self.trainer.callback_handler.on_substep_end(*arguments)
         self._deferred_stops = {name: True for name in STOPS if getattr(control, name)}
         vars(control).update(dict.fromkeys(STOPS, False))
         return control
@@ -145,24 +136,24 @@ class StockStep:
     # -- behind the update -------------------------------------------------------------------------------------
 
     def _note_norm(self, *args: Any, **more: Any) -> Any:
-        norm = Runtime(self._job).logged_norm(self._trainer._get_grad_norm(*args, **more))
-        self._progress.last_update = norm, None
+        norm = Runtime(self.job).logged_norm(self.trainer._get_grad_norm(*args, **more))
+        self.progress.last_update = norm, None
         return norm
 
     def _note_rate(self) -> Any:
-        rate = self._trainer._get_learning_rate()
-        self._progress.last_update = self._progress.last_update[0], rate
+        rate = self.trainer._get_learning_rate()
+        self.progress.last_update = self.progress.last_update[0], rate
         return rate
 
     def _end_step(self, *arguments: Any) -> Any:
         """Call `on_step_end` as a task of the main worker, as callbacks may write there."""
-        leave_if_abandoned(self._job)
-        self._trainer.state.epoch = self._epoch_after
+        leave_if_abandoned(self.job)
+        self.trainer.state.epoch = self._epoch_after
         role.claim_main_task(do_all_wait=False)
-        self._update_role()
-        control = self._trainer.callback_handler.on_step_end(*arguments)
+        self.update_role()
+        control = self.trainer.callback_handler.on_step_end(*arguments)
         role.end_main_tasks()
-        leave_if_abandoned(self._job)
+        leave_if_abandoned(self.job)
         return control
 
     def _log_save_evaluate(self, _loss: Any, _norm: Any, *rest: Any, **more: Any) -> None:
@@ -170,16 +161,16 @@ class StockStep:
 
         The loop's own values would be wrong in a new main worker, which has only replayed the step.
         """
-        trainer = self._trainer
-        norm, more["learning_rate"] = self._progress.last_update
+        trainer = self.trainer
+        norm, more["learning_rate"] = self.progress.last_update
         trainer._maybe_log_save_evaluate(trainer._tr_loss, norm, *rest, **more)
 
     def _end_epoch(self, *arguments: Any) -> Any:
         """Call `on_epoch_end` if the epoch or the training ends with this step; otherwise leave the loop."""
-        self._after_step()
-        control = self._trainer.control
-        if self._step.ends_epoch or control.should_training_stop:
-            return self._trainer.callback_handler.on_epoch_end(*arguments)
+        self.after_step()
+        control = self.trainer.control
+        if self.step.ends_epoch or control.should_training_stop:
+            return self.trainer.callback_handler.on_epoch_end(*arguments)
         if control.should_epoch_stop:
             raise NotElastic("control.should_epoch_stop", True, *LEAVES_EPOCH)
         raise _EpochGoesOn
