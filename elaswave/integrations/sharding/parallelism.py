@@ -56,10 +56,9 @@ def open_mesh(groups: Groups, workers: int, device_type: str) -> DeviceMesh:
     """
     PARALLELISM_CONFIG.check()
     grid = grid_for(groups, workers)
-    sizes = {"dp_replicate": grid.replicas, "dp_shard": grid.shards, "cp": groups.context, "tp": groups.tensor}
-    names = [name for name, size in sizes.items() if size > 1 or name == "dp_shard"]
-    if groups.replicas > 1 and grid.replicas == 1:
-        names.insert(0, "dp_replicate")
+    asked = {"dp_replicate": groups.replicas, "dp_shard": groups.shards, "cp": groups.context, "tp": groups.tensor}
+    names = [name for name, size in asked.items() if size > 1 or name == "dp_shard"]
+    sizes = asked | {"dp_replicate": grid.replicas, "dp_shard": grid.shards}
     root = init_device_mesh(device_type, tuple(map(sizes.__getitem__, names)), mesh_dim_names=tuple(names))
     joint_dimensions = {
         "dp": ("dp_replicate", "dp_shard"),

@@ -9,8 +9,9 @@ bitwise identical to a plain load.
 import hashlib
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
 from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any, cast
@@ -34,6 +35,7 @@ from elaswave.launch.unedited.frameworks import MODELS
 from elaswave.launch.worker.arrival import hidden_variables
 from elaswave.launch.worker.import_hooks import AfterImport
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.assigned import assigned
 from elaswave.state.mapped_tensors import bytes_of, mapped_like, moved_to_file, regions_of, spill, write_bytes
 
 CONVERTED_WEIGHTS = Patch(
@@ -55,8 +57,16 @@ CONVERTED_WEIGHTS = Patch(
 CONVERSIONS = "transformers.core_model_loading"
 TENSOR_DATA = vars(torch._C.TensorBase)["data"]
 
-_awaited: Sharding | None = None  # the sharding that the script has asked for, until a model is sharded
-_is_saving = False
+
+@dataclass(slots=True)
+class _Phase:
+    """What the script is doing with its models, which decides where their weights go."""
+
+    awaited: Sharding | None = None  # the sharding that the script has asked for, until a model is sharded
+    is_saving: bool = False
+
+
+_phase = _Phase()
 
 
 def keep_weights_in_files(sharding: Sharding) -> None:
@@ -64,22 +74,19 @@ def keep_weights_in_files(sharding: Sharding) -> None:
 
     Call this as soon as a script asks for sharding.
     """
-    global _awaited
+    watch_loading()
     if sharding.is_tensor_parallel:  # each worker reads only its part
-        watch_loading()
         return
     if MODELS in sys.modules:  # before every process loads a whole model
         CONVERTED_WEIGHTS.check()
-    _awaited = sharding
+    _phase.awaited = sharding
     os.environ.setdefault("HF_DEACTIVATE_ASYNC_LOAD", "1")  # its threads would convert all weights in advance
-    watch_loading()
     _watch_conversions()
 
 
 def end_loading() -> None:
     """Stop moving cast weights to files, as a model is being sharded: they go where the script puts them."""
-    global _awaited
-    _awaited = None
+    _phase.awaited = None
     if "data" in vars(nn.Parameter):
         del cast(Any, nn.Parameter).data
 
@@ -98,15 +105,9 @@ def _watch_conversions() -> None:
     AfterImport([CONVERSIONS], _replace_conversions).begin()
 
 
-@contextmanager
-def spilling_conversions() -> Iterator[None]:
+def spilling_conversions() -> AbstractContextManager[None]:
     """In this context, move the weights that `save_pretrained` converts to their stored form into temporary files."""
-    global _is_saving
-    _is_saving = True
-    try:
-        yield
-    finally:
-        _is_saving = False
+    return assigned(_phase, is_saving=True)
 
 
 def _replace_loading(name: str) -> None:
@@ -127,10 +128,10 @@ def _replace_loading(name: str) -> None:
                 keep_weights_in_files(sharding)
         if any(options.get(name) is not None for name in ("distributed_config", "tp_plan", "tp_size")):
             _serve_tensor_parallelism()
-        elif _awaited is not None:
+        elif _phase.awaited is not None:
             cast(Any, nn.Parameter).data = property(TENSOR_DATA.__get__, _set_data)
             is_on_cpu = {*map(str, tree_leaves(options.get("device_map")))} == {"cpu"}  # else bitsandbytes takes a GPU
-            if (_awaited.efficient_loading and not is_on_cpu) or options.get("device_map") in SPREADING_MAPS:
+            if (_phase.awaited.efficient_loading and not is_on_cpu) or options.get("device_map") in SPREADING_MAPS:
                 options.pop("device_map", None)  # frameworks name a GPU, as they see neither FSDP nor ZeRO-3
         if options.get("device_map") is not None:
             options["device_map"] = on_own_gpu(options["device_map"])
@@ -178,7 +179,7 @@ def _storing_results(convert: Callable[..., Any]) -> Callable[..., Any]:
     def convert_and_store(*arguments: Any, **options: Any) -> Any:
         results = convert(*arguments, **options)
         is_loading = options.get("loading_info") is not None
-        for result in tree_leaves(results) if is_loading or _is_saving else ():
+        for result in tree_leaves(results) if is_loading or _phase.is_saving else ():
             if isinstance(result, torch.Tensor):  # a quantized parameter keeps its class and attributes
                 result.data = moved_to_file(result.data, _store_for_node) if is_loading else spill(result.data)
         return results

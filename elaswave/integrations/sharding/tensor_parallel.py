@@ -7,6 +7,7 @@ once, where transformers saves them twice.
 
 import sys
 from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -44,33 +45,29 @@ REFUSED_STYLES = ("unit_colwise", "unit_rowwise", "packed_colwise", "packed_roww
 """Styles of a tensor-parallel plan that are refused: they have their own meshes, or interleave their partners'
 parts."""
 
-_plain_meshes: Callable[[Any], Any] | None = None
 
-
+@cache
 def serve_meshes() -> None:
     """Make `from_pretrained` take its mesh for tensor parallelism from the job; call this before a model is loaded.
 
     A model that needs a process group and gets none here lets an unedited script fall back.
     """
-    global _plain_meshes
     mixin: Any = sys.modules.get(MIXIN)
     is_known = release_of(installed("transformers") or "0.0") >= FIRST_RELEASE
-    if _plain_meshes is None and is_known and mixin is not None and not TENSOR_PARALLEL_MODELS.problem():
-        _plain_meshes = mixin.initialize_distributed_mesh
-        mixin.initialize_distributed_mesh = _meshes_of_job
+    if is_known and mixin is not None and not TENSOR_PARALLEL_MODELS.problem():
+        mixin.initialize_distributed_mesh = partial(_meshes_of_job, mixin.initialize_distributed_mesh)
 
 
-def _meshes_of_job(config: Any) -> Any:
+def _meshes_of_job(plain_meshes: Callable[[Any], Any], config: Any) -> Any:
     """Return the device and the meshes on which transformers loads a tensor-parallel model.
 
     This joins the job, as the model is sharded while it is loaded.
     """
     from transformers.distributed.utils import TransformersDeviceMesh
 
-    assert _plain_meshes is not None
     has_own_group = has_process_group() and launched.held_job() is None
     if config.tp_size == 1 or has_own_group or not launched.is_launcher_hidden():
-        return _plain_meshes(config)
+        return plain_meshes(config)
     TENSOR_PARALLEL_MODELS.check()
     for name in ("pp_size", "ep_size"):
         if getattr(config, name) > 1:
@@ -126,16 +123,16 @@ def _check_model(model: Any, part: Any) -> None:
 
     `part` is the module within `model` that was loaded with tensor parallelism.
     """
-    why = ""
     if part is not model or getattr(model, "_hf_peft_config_loaded", False):
         why = "has adapters, or lies within another module"
     elif getattr(model, "hf_quantizer", None) is not None:
         why = "is quantized"
     elif styles := sorted({*model.tp_plan.values()}.intersection(REFUSED_STYLES)):
         why = f"has the style {styles[0]} in its tp_plan"
-    if why:
-        reason = f"{why}, which is not elastic with tensor parallelism"
-        raise NotElastic("model", type(part).__name__, reason, "use FSDP alone")
+    else:
+        return
+    reason = f"{why}, which is not elastic with tensor parallelism"
+    raise NotElastic("model", type(part).__name__, reason, "use FSDP alone")
 
 
 def adopt(model: Any) -> DeviceMesh:
