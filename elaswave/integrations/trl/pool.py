@@ -27,8 +27,8 @@ how long sending the weights takes, or whether `finish_weight_update` ends a bro
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import cycle, pairwise
 from typing import Any
@@ -103,14 +103,12 @@ class ServerPool:
         self._update_lock = threading.Lock()  # a script's `rollout_func` may ask from several threads
         self._has_reported_wait = False
 
-    @contextmanager
-    def serving(self, job: Job) -> Iterator[None]:
+    def serving(self, job: Job) -> AbstractContextManager[None]:
         """Let the job keep the answers for its batches in this context, and tell it of waits and failed servers."""
         if self._job is None:
             for server in self._servers:
                 server.loss = None  # a server that is still down is then reported again, as an event of the job
-        with assigned(self, _job=job):
-            yield
+        return assigned(self, _job=job)
 
     # -- what TRL asks -----------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ A replay uses no server. In an evaluation before `train()`, a standby's reward f
 
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -170,10 +170,8 @@ class Rollouts(TrainerSteps):
     def training(self) -> Iterator[None]:
         if self.ranks > 1:
             world.tell(ALONE_IN_BATCHES.format(name=type(self._trainer).__name__))
-        with ExitStack() as stack:
-            if self._servers is not None:
-                stack.enter_context(self._servers.serving(self._job))
-            stack.enter_context(replaced(self._trainer, **self._replacement_methods()))
+        serving = nullcontext() if self._servers is None else self._servers.serving(self._job)
+        with serving, replaced(self._trainer, **self._replacement_methods()):
             yield
 
     def _replacement_methods(self) -> dict[str, Any]:
@@ -239,18 +237,17 @@ class Rollouts(TrainerSteps):
                 step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
-        """Train on a batch, and return its numbers of completions and tokens, which weight its metrics; here 1 each."""
-        self._compute_batch(model, step, inputs)
-        return 1, 1
+        """Run the Trainer's `training_step` for a batch, and weight it in the step by its items, such as tokens.
 
-    def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
-        """Run the Trainer's `training_step` for a batch, and weight it in the step by its items, such as tokens."""
+        Returns the batch's numbers of completions and tokens, which weight its metrics; here 1 each.
+        """
         self._trainer.current_gradient_accumulation_steps = self.micro_steps
         inputs, items = self._as_sampled(inputs)
         if items is not None:
             step.weigh(items)
             items = torch.as_tensor(items).clamp(min=1)
         self._train_on(model, step, inputs, items)
+        return 1, 1
 
     def _end_step(self, step: Step) -> float:
         """Give the trainer the metrics and completions of all workers' batches to log, and return the step's loss."""
@@ -355,7 +352,7 @@ class ScoredRollouts(Rollouts):
             model.train()
             trainer._prepare_inputs(inputs)
             self._runtime.once.reseed(step.number, step.batch_number)  # dropout differs from step to step
-        self._compute_batch(model, step, inputs)
+        super()._compute_rollout(model, step, inputs)
         parts: Any = trainer._buffered_inputs
         used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
         tokens = torch.stack([part["completion_mask"].sum() for part in used]).sum()

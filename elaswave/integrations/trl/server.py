@@ -111,10 +111,6 @@ class Client(VLLMClient):
     def set_weights_name(self, name: str) -> None:
         self._post(f"{self.base_url}/update_weight_version", json={"new_version": name})
 
-    def disconnect(self) -> None:
-        atexit.unregister(self.close_communicator)
-        self.close_communicator()
-
 
 def _content_of(response: Any, url: str) -> Any:
     """Return a response's JSON; raise RequestRefused for a status other than 200, and ServerLost if it is no JSON."""
@@ -264,7 +260,8 @@ class Server:
 
     def _disconnect(self) -> None:
         if self._weights_client is not None:
-            self._weights_client.disconnect()
+            atexit.unregister(self._weights_client.close_communicator)
+            self._weights_client.close_communicator()
             self._weights_client = None
 
 
