@@ -3,6 +3,7 @@
 import copy
 import threading
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -35,6 +36,7 @@ MAY_REPEAT = (
 FILLED = "{call} lacks {ranks}, and repeats the values of other ranks in place"
 
 
+@dataclass(eq=False)
 class Collectives:
     """Collects the values of all ranks for a collective, and warns if some ranks are missing.
 
@@ -46,18 +48,15 @@ class Collectives:
         is_in_share: the script loops over its rank's share of an evaluation.
     """
 
-    def __init__(
-        self, world: "World", role: Role, before: exchange.BeforeTraining, after: exchange.AfterTraining
-    ) -> None:
-        self._world = world
-        self._role = role
-        self._before = before
-        self._after = after
-        self.has_gathered = False
-        self.has_all_batches = False
-        self.follows_imitation = False
-        self.knows_rank = False
-        self.is_in_share = False
+    _world: "World"
+    _role: Role
+    _before: exchange.BeforeTraining
+    _after: exchange.AfterTraining
+    has_gathered: bool = False
+    has_all_batches: bool = False
+    follows_imitation: bool = False
+    knows_rank: bool = False
+    is_in_share: bool = False
 
     def collect(self, name: str, value: Any, *, source: int | None, combine: Combine | None = None) -> list[Any]:
         """Serve a gather, or a broadcast from `source`, in the way that fits the present place in the script.

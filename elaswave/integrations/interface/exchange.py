@@ -19,6 +19,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -63,6 +64,11 @@ LACKS_SHARE = (
     "lacks the share of a rank that has failed after the training; evaluate before `end_training`, where the job waits "
     "for a replacement"
 )
+TOO_LARGE = ("outside of a training, a worker sends at most {limit_mb} MB", "pass larger values through a file")
+SHARE_TOO_LARGE = (
+    f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all",
+    "gather sums in place of predictions, or evaluate fewer samples there",
+)
 SAME_ORDER = "let all ranks call the same collectives in the same order"
 OFFER = "evaluation"  # the kind of all calls of `World.offer`, whose callers compare their names themselves
 NEEDS_RANK = "{call} needs a rank that has failed after the training"
@@ -97,12 +103,15 @@ def check_storable(call: str, value: Any) -> None:
         raise NotElastic("a collective", call, reason, remedy)
 
 
-def _text_of(call: str, value: Any, bytes_max: int) -> str:
-    """Encode a collective's value as text. Raises NotElastic if it can't be sent, or exceeds `bytes_max`."""
+def _text_of(call: str, value: Any, bytes_max: int, refusal: tuple[str, str] = TOO_LARGE) -> str:
+    """Encode a collective's value as text.
+
+    Raises NotElastic if it can't be sent, or with the reason and remedy in `refusal` if it exceeds `bytes_max`.
+    """
     check_storable(call, value)
     if (text := states.as_text(value, bytes_max)) is None:
-        reason = f"outside of a training, a worker sends at most {bytes_max >> 20} MB"
-        raise NotElastic("a collective", call, reason, "pass larger values through a file")
+        reason, remedy = refusal
+        raise NotElastic("a collective", call, reason.format(limit_mb=bytes_max >> 20), remedy)
     return text
 
 
@@ -280,6 +289,7 @@ def _calls_in(folder: Path) -> Iterator[str]:
             yield file.readline().removesuffix("\n")
 
 
+@dataclass(eq=False)
 class BeforeTraining:
     """Collectives before the first training, when the workers aren't connected yet.
 
@@ -287,11 +297,10 @@ class BeforeTraining:
     names the call, and the rest is its value.
     """
 
-    def __init__(self) -> None:
-        self._number = 0  # of the last collective that this process has taken part in
-        self._num_exchanges = 0
-        self._share_bytes_left: int | None = None
-        self._offer_bytes_left = SHARE_BYTES_MAX
+    _number: int = 0  # of the last collective that this process has taken part in
+    _num_exchanges: int = 0
+    _share_bytes_left: int | None = None
+    _offer_bytes_left: int = SHARE_BYTES_MAX
 
     def begin_share(self) -> None:
         """Switch to the higher limits for a rank's share of an evaluation, which may gather in every batch."""
@@ -340,11 +349,7 @@ class BeforeTraining:
         """
         if self._share_bytes_left is None:
             return _text_of(call, value, FILE_BYTES_MAX)
-        check_storable(call, value)
-        if (text := states.as_text(value, self._share_bytes_left)) is None:
-            reason = f"before the first training, a rank's evaluations send at most {SHARE_BYTES_MAX >> 20} MB in all"
-            remedy = "gather sums in place of predictions, or evaluate fewer samples there"
-            raise NotElastic("a collective", call, reason, remedy)
+        text = _text_of(call, value, self._share_bytes_left, SHARE_TOO_LARGE)
         self._share_bytes_left -= len(text)
         return text
 
