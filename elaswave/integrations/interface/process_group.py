@@ -78,8 +78,11 @@ AFTER_EVALUATION = (
     "would count every sample several times, as each worker has all batches of an evaluation",
     "use the framework's gather, or ask torch.distributed.is_initialized() first",
 )
-SERVED_ALONE = ("all_reduce", "gather", "all_gather", "all_gather_into_tensor", "all_gather_object")
-SERVED_ALONE += ("broadcast", "broadcast_object_list")
+SERVED_ALONE = (
+    "all_reduce",
+    *("gather", "all_gather", "all_gather_into_tensor", "all_gather_object"),
+    *("broadcast", "broadcast_object_list"),
+)
 """The operations with which scripts combine results. One worker can answer them where it has the data of all ranks."""
 SEES_ONE_PROCESS = (
     "needs other ranks where a worker acts as the only process",

@@ -34,8 +34,10 @@ INERT = (
     *("builtins.CoreBPE", "builtins.safe_open", "h5py."),
 )
 """Name prefixes of the types on whose inner state a training doesn't depend: only the object's identity counts."""
-FRAMEWORKS = ("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm.")
-FRAMEWORKS += ("lightning.", "pytorch_lightning.", "lightning_fabric.")
+FRAMEWORKS = (
+    *("transformers.trainer", "accelerate.", "elaswave.integrations.", "tqdm."),
+    *("lightning.", "pytorch_lightning.", "lightning_fabric."),
+)
 """Name prefixes of the modules whose objects a framework's integration restores from the state that it keeps."""
 
 
