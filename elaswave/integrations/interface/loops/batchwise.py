@@ -234,10 +234,8 @@ class BatchwiseTraining:
     @property
     def is_in_last_round(self) -> bool:
         """Whether the present batch belongs to the last round of its epoch."""
-        step = self._step
-        if step is None or not step.ends_epoch:
-            return False
-        return self.is_step_complete or self.present_round == step.batches[-1] // self.data_ranks
+        is_in_last_step = self._step is not None and self._step.ends_epoch
+        return is_in_last_step and (self.is_step_complete or self.is_in_last_round_of_step)
 
     @property
     def is_in_last_round_of_step(self) -> bool:
