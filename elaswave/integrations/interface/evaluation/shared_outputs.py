@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial, reduce
 from itertools import islice
@@ -129,17 +129,14 @@ class SharedOutputs:
         self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}
         # Hooks of a sharded module gather its weights, so they must run with the forward pass that is shared.
         method = "forward" if loop_of(self._job).engine.computes_alone else "_call_impl"
-        own_forwards = [(module, vars(module).get(method, NO_BATCH)) for module in self._modules]
-        for index, module in enumerate(self._modules):
-            setattr(module, method, partial(self._forward, index, getattr(module, method)))
-        try:
-            yield
-        finally:
-            for module, forward in own_forwards:
-                if forward is NO_BATCH:  # here this sentinel means that the instance had no such attribute
-                    vars(module).pop(method, None)
+        with ExitStack() as undo:
+            for index, module in enumerate(self._modules):
+                if method in vars(module):
+                    undo.callback(setattr, module, method, vars(module)[method])
                 else:
-                    setattr(module, method, forward)
+                    undo.callback(vars(module).pop, method, None)
+                setattr(module, method, partial(self._forward, index, getattr(module, method)))
+            yield
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
         """Return the output of a forward pass, from another worker where possible.
