@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -89,12 +89,12 @@ class Checkpoints:
         `load` calls `read_position` if it finds a checkpoint, before it reads the weights.
         """
         template = self._runtime.for_shapes(ModelState.state_dict)  # an adapter's `state_dict` gathers
-        with ExitStack() as patches:
-            patches.enter_context(self._whole_experts(is_saved=False))
-            patches.enter_context(patch.object(ModelState, "state_dict", template))
-            if self._parallelism and self._recipe.peft_config:
-                for name in ("set_model_state_dict", "_set_peft_state_dict"):
-                    patches.enter_context(patch.object(stateful_wrappers, name, _take_adapter))
+        taking_adapter = (
+            patch.multiple(stateful_wrappers, set_model_state_dict=_take_adapter, _set_peft_state_dict=_take_adapter)
+            if self._parallelism and self._recipe.peft_config
+            else nullcontext()
+        )
+        with self._whole_experts(is_saved=False), patch.object(ModelState, "state_dict", template), taking_adapter:
             load()
 
     def read_position(self, folder: str) -> None:
