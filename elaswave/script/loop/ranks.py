@@ -125,7 +125,7 @@ class Ranks:
 
     @property
     def are_awaited_for_start(self) -> bool:
-        """Whether this training has not yet had a worker for each rank, and will have real ranks once it does."""
+        """Whether this training is before its first step, and will have real ranks once each has a worker."""
         return self.size > 1 and self.mode == Mode() and self._loop.replay.is_recorded
 
     @property
@@ -317,6 +317,8 @@ class Ranks:
         """
         if self._why_imitated and not self.are_real and self.why_unshrinkable is not None:
             self._loop.engine.save_and_end(f"{self._why_imitated}, and {self.why_unshrinkable}")
+        if self.mode == Mode():  # the training has begun with imitated ranks
+            self.mode = Mode(version=1)
         self.sharded.begin_step()
         self.steering.begin_step()
         self.has_evaluated = False

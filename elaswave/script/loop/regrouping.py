@@ -157,12 +157,13 @@ class Regrouping:
     def main_among(self, worker_ids: Sequence[str], *earlier_mains: str) -> str:
         """Return the id of the main worker among these workers.
 
-        It is the one that has run the script's setup as the main worker; otherwise rank 0 if ranks are real, the one
-        that is the main worker already, or the first.
+        It is the one that has run the script's setup as the main worker; otherwise rank 0 if ranks are real or about
+        to be, the one that is the main worker already, or the first.
         """
         member = self._member
         ranks = self._loop.ranks
-        if ranks.are_several:
+        # Before the first training, each worker may have done the work of the rank that it was started as.
+        if ranks.are_several or (ranks.are_awaited_for_start and not member.training_index):
             earlier_mains = *(worker_id for worker_id in worker_ids if ranks.rank_of(worker_id) == 0), *earlier_mains
         candidates = [*earlier_mains, *worker_ids]
         if member.view is not None and (partners := self._loop.assignment.partners) > 1:
