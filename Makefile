@@ -22,8 +22,8 @@ PINS = $$($(BIN)/python -c 'import sys; print("-c constraints.txt" * (sys.versio
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 ANY_OF_ONLY = $$(echo '$(filter-out *,$(ONLY))' | sed -E 's/[, ]+/ or /g')
 # pip compiles on one core, and also the packages' tests. Where PYTHONDONTWRITEBYTECODE is set, each worker would do it.
-# Some packages have files that are no valid Python.
-COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ elaswave .venv/lib || true
+# Some packages have files that are no valid Python, and few of the models in transformers are ever imported.
+COMPILE = $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests/|/transformers/models/.*/' elaswave .venv/lib || true
 
 .DEFAULT_GOAL := help
 .PHONY: help demo check test test-jobs test-slow constraints lint docs mutants matrix toolkits clusters automodel cuda bench gpu clean
