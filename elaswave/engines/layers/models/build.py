@@ -14,7 +14,6 @@ from elaswave.config import Model
 from elaswave.engines.layers.models.huggingface import from_path
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.models.transformer import GPT, Encoder, LayeredModel, LayerSpec, keep_attributes
-from elaswave.engines.layers.pipeline.modules import as_argument
 from elaswave.errors import ConfigError
 
 # LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
@@ -123,7 +122,7 @@ class PretrainedModel:
         if not self._config.adapter_rank:
             return self._model.loss_sum(output, targets)
         *parts, all_penalties = output
-        return self._model.loss_sum(as_argument(tuple(parts)), targets) + all_penalties.float().sum() * targets.numel()
+        return self._model.loss_sum(_as_argument(parts), targets) + all_penalties.float().sum() * targets.numel()
 
     def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
@@ -168,7 +167,7 @@ class Adapted(nn.Module):
     def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
         """Return the layer's activations, followed by the penalty of all layers up to this one, (1,)."""
         *parts, earlier_penalty = (x, None) if self.first else x
-        output = self.layer(as_argument(tuple(parts)))
+        output = self.layer(_as_argument(parts))
         parts = list(output) if isinstance(output, tuple | list) else [output]
         has_penalty = self.training and self._strength and self._adapters  # it is no part of a held-out loss
         own_penalty = self._penalty() if has_penalty else parts[0].new_zeros(1)
@@ -216,6 +215,10 @@ def frozen_to_buffers(module: nn.Module, excepted: Container[nn.Parameter] = fro
             if not parameter.requires_grad and parameter not in excepted:
                 delattr(part, name)
                 part.register_buffer(name, parameter.detach())
+
+
+def _as_argument(parts: Sequence[Any]) -> Any:
+    return parts[0] if len(parts) == 1 else tuple(parts)
 
 
 KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(
