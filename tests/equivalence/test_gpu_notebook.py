@@ -35,6 +35,7 @@ def run_cells(parts):
     return json.loads(Path("gpu.json").read_text())
 
 
+@pytest.mark.slow
 def test_the_cells_end_with_the_file_to_send_in(tmp_path, monkeypatch, capsys):
     """pip is a stand-in that notes its arguments."""
     (tmp_path / "pip.py").write_text("import sys; print('pip', *sys.argv[1:])")

@@ -140,10 +140,10 @@ def test_the_checkpoint_after_an_error_of_the_script_has_the_variables_of_every_
     assert histories_in(tmp_path / "resumed") == histories_in(tmp_path / "healthy") != [], story
 
 
-@pytest.mark.draw(1)
+@pytest.mark.slow
+@pytest.mark.draw(1, each="framework")
 @pytest.mark.parametrize(
-    ("framework", "mishap"),
-    [("lightning", "7:chunk:0"), slow("trainer", "7:chunk:0"), slow("trainer", "7:before-vote:1")],
+    ("framework", "mishap"), [("lightning", "7:chunk:0"), ("trainer", "7:chunk:0"), ("trainer", "7:before-vote:1")]
 )
 def test_each_rank_keeps_its_variables_if_the_step_before_is_computed_again(framework, mishap, tmp_path):
     case = {"framework": framework, "is_sharded": True, "workers": 3}

@@ -87,6 +87,7 @@ def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: Tr
     job.check_clean()
 
 
+@pytest.mark.slow
 def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_whole_checkpoint(job: TrainJob):
     """Under nohup, without a home, its logs cleaned away; the script knows nothing of the settings of checkpoints."""
     checkpoints = {"ELASWAVE_CHECKPOINT_EVERY_STEPS": "1", "ELASWAVE_CHECKPOINT_RESUME": "auto"}

@@ -6,7 +6,6 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from support.combinations import only
 from support.training import ROOT, Starter, fault, history_of
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -56,7 +55,8 @@ def logs_of(warm: Starter, tmp_path_factory: pytest.TempPathFactory) -> Callable
     return found
 
 
-@pytest.mark.parametrize("kind", only("own", of=["own", "transformers", "accelerate", "lightning"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["own", "transformers", "accelerate", "lightning"])
 @pytest.mark.parametrize("tracker", ["wandb", "mlflow", "tensorboard"])
 def test_one_run_goes_on_when_the_worker_that_logs_is_lost(kind, tracker, logs_of):
     if importlib.util.find_spec(tracker) is None:

@@ -40,8 +40,9 @@ def run(job, habits, restarts=100):
     return [(job.ended(agent, timeout_s=140), job.output(agent)) for agent in agents]
 
 
-@pytest.mark.draw(1)
-@pytest.mark.parametrize(("habits", "restarts"), [("step-2", 3), slow("start", 0), slow("other-rates", 3)])
+@pytest.mark.slow
+@pytest.mark.draw(1, always=["step-2-3"])
+@pytest.mark.parametrize(("habits", "restarts"), [("step-2", 3), ("start", 0), ("other-rates", 3)])
 def test_what_fails_only_with_elaswave_runs_without_it(habits, restarts, job: ToyJob):
     for status, shown in run(job, habits, restarts):
         assert (status, shown.count(AGAIN), shown.count("trained: False [0, 1]")) == (0, 1, 1), job.outputs(3000)

@@ -21,7 +21,7 @@ def test_one_target_runs_a_test_and_ci_all_but_the_slow_one(markers, is_slow):
     selections = re.findall(r"^([a-z-]+):.*\n\t@.*?\$\(PYTEST\) .*?-m '(.*?)'", makefile, re.MULTILINE)
     values = {name: name in markers for name in ("processes", "smoke")} | {"slow": is_slow}
     (target,) = [target for target, expression in selections if eval(expression, values)]
-    assert (f"\nmake {target}\n" in (ROOT / ".ci/run").read_text()) is not is_slow
+    assert bool(re.search(f"\nmake {target}( &)?\n", (ROOT / ".ci/run").read_text())) is not is_slow
 
 
 @pytest.mark.parametrize("parts", [1, 4, 30])

@@ -21,7 +21,8 @@ def test_their_copies_have_nothing_of_the_job(tmp_path):
 
     def make_copies(_, module):
         data = pickle.dumps((saver, module))
-        assert pickle.loads(pickle.dumps(module.trainer.train_dataloader)).batch_size == 1
+        loader = pickle.loads(pickle.dumps(module.trainer.train_dataloader))
+        assert loader is None if module.trainer.sanity_checking else loader.batch_size == 1
         assert b"elaswave." not in data
         copies.extend([pickle.loads(data), copy.deepcopy((saver, module))])
         torch.save(module, io.BytesIO())

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from support.combinations import slow
 
 from elaswave.base.device import CPU
 from elaswave.base.kernels import in_torch
@@ -82,7 +83,7 @@ BESIDE = Path(sys.prefix, "triton")  # where `make` puts it: torch and other pac
 
 
 @pytest.mark.parametrize(
-    ("code", "interpreted"), [(INTERPRETED + AUTOTUNED, "1"), (COMPILED, "0")], ids=["bits", "for GPUs"]
+    ("code", "interpreted"), [(INTERPRETED + AUTOTUNED, "1"), slow(COMPILED, "0")], ids=["bits", "for GPUs"]
 )
 def test_kernels(code: str, interpreted: str, tmp_path: Path):
     """The interpreter runs them here; the compiler makes machine code for GPUs without having one."""
