@@ -48,6 +48,7 @@ from elaswave.launch.worker.exit_report import NODE_SOCKET, is_worker, this_work
 from elaswave.launch.worker.foreign_launcher import refuse_separate_copies
 from elaswave.launch.worker.node_client import LOCAL_RANK
 from elaswave.run.run_folder import current_run_folder, has_begun
+from elaswave.script.loop.hints import Hints
 from elaswave.script.loop.shared_batches import has_process_group
 from elaswave.script.replay.numbers import call_site_of
 
@@ -214,9 +215,8 @@ def report_difference(difference: ConfigError) -> None:
 
 
 def review_broadcast(broadcasts_buffers: bool | None) -> None:
-    """Warn if the script has set DDP's `broadcast_buffers` to False, as the workers have one set of buffers."""
-    if broadcasts_buffers is False and initial_workers() > 1:
-        world.tell("broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0")
+    """Let the loop warn once buffers change, if the script has set DDP's `broadcast_buffers` to False."""
+    Hints.expects_own_buffers |= broadcasts_buffers is False
 
 
 def loading_as_rank(number: int, group_size: int = 1) -> AbstractContextManager[None]:

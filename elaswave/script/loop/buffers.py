@@ -94,6 +94,7 @@ class Buffers:
     """The buffers of a script's modules, and the parameters that change as buffers do.
 
     Attributes:
+        statistics: the groups of buffers whose changes a step combines, by rule.
         changing_without_rule: buffers that the first batch has changed in the last two passes; caches change once.
     """
 
@@ -123,13 +124,13 @@ class Buffers:
         self._rules = {ref: _rule_in_norm(ref, follows_first_rank=turn_of is not None) for ref in in_norms}
         self._rules |= rules_by_buffer(modules, rules)
         kinds = {MEAN: Statistics, SUM: Counts, FIRST_RANK: partial(StatisticsOfFirstRank, turn_of=turn_of)}
-        self._statistics = [
+        self.statistics = [
             kind(its_refs)
             for rule, kind in kinds.items()
             if (its_refs := [ref for ref in refs if self._rules.get(ref) == rule])
         ]
         self._refs = [ref for ref in refs if self._rules.get(ref, FIRST) == FIRST]
-        self._all_refs = [*(ref for statistics in self._statistics for ref in statistics.refs), *self._refs]
+        self._all_refs = [*(ref for statistics in self.statistics for ref in statistics.refs), *self._refs]
         self._cache_attributes = CacheAttributes(owner for owner, _ in self._refs)
         self._changed_by_first_batch: set[int] = set()  # indices into `_refs`, from the last pass
         self.changing_without_rule: list[BufferRef] = []
@@ -155,7 +156,7 @@ class Buffers:
 
     def begin(self) -> None:
         """Record the present values of the buffers as those with which every batch of the pass starts."""
-        for statistics in self._statistics:
+        for statistics in self.statistics:
             statistics.begin()
         self._embeddings.begin()
         self._cache_attributes.begin()
@@ -178,7 +179,7 @@ class Buffers:
 
     def discard_batches(self) -> None:
         """Forget what the batches of this pass have done to the buffers, as when they are to be computed again."""
-        for statistics in self._statistics:
+        for statistics in self.statistics:
             statistics.discard_batches()
         self._embeddings.discard_batches()
         self.of_first_batch = FirstBatch({}, {})
@@ -190,13 +191,13 @@ class Buffers:
             for index, buffer in self.of_first_batch.buffers.items()
             if buffer is not None
         ]
-        return [*(read for statistics in self._statistics for read in statistics.pending_reads()), *others]
+        return [*(read for statistics in self.statistics for read in statistics.pending_reads()), *others]
 
     @property
     def has_moved(self) -> bool:
         """Whether a batch of this worker has changed statistics, or renormalised rows of an embedding."""
         has_renormalised = any(map(torch.any, self._embeddings.row_counts))
-        return has_renormalised or any(statistics.has_moved for statistics in self._statistics)
+        return has_renormalised or any(statistics.has_moved for statistics in self.statistics)
 
     @torch.no_grad()
     def end_batch(self, number: int | None) -> None:
@@ -204,7 +205,7 @@ class Buffers:
 
         `number` is the batch's number in its step; with None, its changes are discarded.
         """
-        for statistics in self._statistics:
+        for statistics in self.statistics:
             statistics.end_batch(number)
         self._embeddings.end_batch(counts=number is not None)
         for index in filter(self._has_changed, range(len(self._refs))):
@@ -231,7 +232,7 @@ class Buffers:
     def own_sums(self) -> torch.Tensor:
         """Return this worker's sums of statistics and counts of renormalised rows, as one tensor to all-reduce."""
         return torch.cat(
-            [*(statistics.total_on_host.view(-1) for statistics in self._statistics), *self._embeddings.row_counts]
+            [*(statistics.total_on_host.view(-1) for statistics in self.statistics), *self._embeddings.row_counts]
         )
 
     @torch.no_grad()
@@ -244,9 +245,9 @@ class Buffers:
             first: what the step's first batch has left in the buffers that are no statistics.
         """
         if total is not None:
-            sizes = [statistics.total.numel() for statistics in self._statistics]
+            sizes = [statistics.total.numel() for statistics in self.statistics]
             parts = total.split([*sizes, *map(len, self._embeddings.row_counts)])
-            for statistics, part in zip(self._statistics, parts, strict=False):
+            for statistics, part in zip(self.statistics, parts, strict=False):
                 statistics.commit(part.view(2, -1), batches)  # the high and the low fixed-point parts
             self._embeddings.commit(parts[len(sizes) :])
         parameter_values = list[torch.Tensor]()
@@ -277,7 +278,7 @@ class Buffers:
             else:
                 digests.add((LARGE_ELEMENTS, index), ((0, flat(start_value).numel()),), {str(index): flat(start_value)})
         joined = [torch.cat(of_one_type) for of_one_type in small.values()]
-        for values in (*joined, *(statistics.start_values for statistics in self._statistics)):
+        for values in (*joined, *(statistics.start_values for statistics in self.statistics)):
             digests.add(SMALL_KEY, ((0, values.numel()),), {str(values.dtype): values})
 
     def digest(self, results: Mapping[Any, int]) -> int:
@@ -295,10 +296,7 @@ class Buffers:
 
     def start_values(self) -> list[torch.Tensor | None]:
         """Return the buffers in the order of `values`, as every batch of the present pass finds them."""
-        return [
-            *(value for statistics in self._statistics for value in statistics.start_tensors()),
-            *self._start_values,
-        ]
+        return [*(value for statistics in self.statistics for value in statistics.start_tensors()), *self._start_values]
 
     def first_differing(self, values: Sequence[torch.Tensor | None]) -> BufferRef | None:
         """Return the first buffer that differs from another worker's `values`, to name it in a warning; or None."""

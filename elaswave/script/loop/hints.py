@@ -1,6 +1,7 @@
 """Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
 
 from collections.abc import Sequence
+from typing import ClassVar
 
 from elaswave.base.log import Notices
 from elaswave.config import Numerics
@@ -22,6 +23,7 @@ UNEVEN_LANES = (
 )
 EVEN_LANES = "Give all lanes equally many samples, or leave out steps= and write one loop for each pass"
 NEW_RUN = "This run keeps the order in which an earlier release has begun it; a new one gets the batches of its loader"
+BUFFERS_OF_FIRST = "broadcast_buffers=False has no effect: after each step, every rank has the buffers of rank 0"
 ONE_OF_ACCUMULATED = (
     "forward() changes the buffer {} in every batch, but a step keeps only the change by the first of rank 0's "
     "accumulated batches. If that matters, don't accumulate"
@@ -33,6 +35,8 @@ class Hints:
 
     Most hints are only for scripts that call `job.steps` themselves, as the remedies are for these.
     """
+
+    expects_own_buffers: ClassVar[bool] = False  # the script has told DDP not to broadcast its buffers
 
     def __init__(self, kept: Kept, script: Script, status: LoopStatus) -> None:
         self._kept = kept
@@ -99,6 +103,8 @@ class Hints:
     def tell_of_changing_buffers(self, buffers: Buffers, num_batches: int, ranks: int) -> None:
         """Warn of buffers that every batch changes, if a step loses some of the changes that one rank would keep."""
         refs = buffers.changing_without_rule
+        if self.expects_own_buffers and ranks > 1 and (refs or buffers.statistics):
+            self.tell_any_script("broadcast", BUFFERS_OF_FIRST)
         if refs and num_batches > ranks and self.notices.is_due("buffers") and self._status.is_main:
             names = [self._kept.name_of_buffer(ref) for ref in refs]
             text = (
