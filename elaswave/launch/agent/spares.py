@@ -203,7 +203,7 @@ class Spares:
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))
         if report is not None and report.is_replaying:
             agent_log.warning("failed workers probably can't be replaced; a spare has ended: %s", report.error)
-        elif not is_unneeded:
+        elif not (is_unneeded or (report is not None and report.refused)):  # the workers tell of a refusal
             agent_log.warning("spares end before they are activated; starting no more")
 
     def _is_next_due(self, will_script_join: Callable[[], bool]) -> bool:
