@@ -113,7 +113,7 @@ def check_kills(case: Case, folder: Path, starter: Starter, kills: str, **variab
     ("loop", "options", "kills"),
     [
         pytest.param("trainer", {"tp": 2}, "batch:0:2,evaluation:1:2", id="trainer-tp"),
-        pytest.param("accelerate", {"cp": 2, "launched": True}, "batch:0:2,end:1:3", id="accelerate-cp", marks=slow),
+        pytest.param("accelerate", {"cp": 2, "launched": True}, "batch:0:2,end:1:3", id="accelerate-cp"),
         pytest.param(
             "trainer",
             {"tp": 2, "shards": 2, "model": "qwen", "arguments": ONE_BATCH},

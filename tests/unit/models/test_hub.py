@@ -242,7 +242,7 @@ def test_an_export_says_why_it_has_no_tokenizer(hub, capfd):
     assert _tokenizer(NAME, "").encode("Day") == [299]
 
 
-@pytest.mark.slow
+@pytest.mark.processes  # downloads and gigabytes don't belong in `make check`
 @pytest.mark.timeout(600)
 def test_the_pretrained_distilgpt2_goes_from_a_config_to_its_export(run):
     name = "distilbert/distilgpt2"
