@@ -227,7 +227,7 @@ class Gradients:
         )
 
     def forget_determinism_check(self) -> None:
-        """Drop the digests and recordings of the determinism check."""
+        """Drop the digests and recordings of the determinism check, without comparing them."""
         self._flows = []
         self._first_digests = None
         self._second_digests = None
@@ -247,7 +247,8 @@ class Gradients:
         assert self._sums is not None
         first = self._first_digests.results()
         second = self._second_digests.results()
-        self.forget_determinism_check()
+        self._first_digests = None
+        self._second_digests = None
         for index, parameter in enumerate(self._sums.parameters):
             if first.get(index) != second.get(index):
                 raise self._refuse(parameter)
