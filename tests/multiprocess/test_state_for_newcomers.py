@@ -17,10 +17,10 @@ def test_a_survivor_and_a_newcomer_that_is_not_ready_receive_next_to_nothing():
     """Ranks 0 and 1 have the state, and 2 joins."""
 
     def body(me: Rank) -> list:
-        world = me.enter()
         received = []
         arrived = me.mesh.on_frame
         me.mesh.on_frame = lambda link, frame, payload: (received.append(frame.size), arrived(link, frame, payload))
+        world = me.enter()  # frames may arrive while this waits for the view
         adopted = []
         state = {"agreed": 7, "weights": WEIGHTS}
         engine = SimpleNamespace(
