@@ -78,7 +78,7 @@ class Restart:
         """The number of replacements that are not members of this worker's view yet."""
         client = self._member.client
         view = self._member.entered_view
-        return len({*client.coming_ranks, *client.newest_view.ranks()} - {*view.ranks()})
+        return len(client.expected_ranks - {*view.ranks()})
 
     def agree_on_coming(self, group: Group) -> int:
         """Return how many replacements are on their way, as the highest count that any member knows. Collective."""
@@ -270,7 +270,7 @@ class Restart:
         limit_s = settings.wait_for_workers_s + settings.start_timeout_s * request.needs_all
 
         def is_over() -> bool:
-            are_coming = len(client.newest_view.members) + len(client.coming_ranks) >= request.num_workers
+            are_coming = len(client.expected_ranks) >= request.num_workers
             return any(map(request.has_all_workers, member.newer_views)) or not are_coming
 
         wait_alone(member, is_over, partial(poll_views, member), limit_s)

@@ -86,8 +86,7 @@ class Vacancy(EnginePart):
     @property
     def _is_one_completed_soon(self) -> bool:
         """Whether all missing ranks of some incomplete group have joined the job, or are announced to come."""
-        client = self._member.client
-        return any(map({*client.coming_ranks, *client.newest_view.ranks()}.issuperset, self.lacking))
+        return any(map(self._member.client.expected_ranks.issuperset, self.lacking))
 
     def can_shrink(self, plan: RestorePlan) -> bool:
         """Return whether the complete model-parallel groups together hold all shards."""

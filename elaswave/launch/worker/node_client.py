@@ -82,6 +82,11 @@ class NodeClientCore:
             return self._coming.ranks
         return self.view.coming
 
+    @property
+    def expected_ranks(self) -> set[int]:
+        """The ranks that have a worker in the newest view, or are still going to get one."""
+        return {*self.coming_ranks, *self.newest_view.ranks()}
+
     def handle(self, message: msg.Message) -> None:
         """Update what this worker knows from one message of its node; a reason to stop is kept in `stop_error`."""
         match message:

@@ -131,7 +131,7 @@ def restart_from_last_step(loop: "Loop | None", why: str, gather: Callable[[Any]
 
 def _are_all_coming(loop: "Loop") -> bool:
     client = loop.member.client
-    return len(client.newest_view.members) + len(client.coming_ranks) >= loop.ranks.size and not client.is_leaving
+    return len(client.expected_ranks) >= loop.ranks.size and not client.is_leaving
 
 
 def _can_restart(loop: "Loop") -> bool:

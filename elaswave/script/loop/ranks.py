@@ -181,8 +181,7 @@ class Ranks:
     @property
     def _are_coming(self) -> bool:
         """Whether every missing rank has a replacement that is being started, or is in the newest view."""
-        client = self._loop.member.client
-        return {*map(self._swapped, (*client.coming_ranks, *client.newest_view.ranks()))}.issuperset(self.missing)
+        return {*map(self._swapped, self._loop.member.client.expected_ranks)}.issuperset(self.missing)
 
     @property
     def awaits_main(self) -> bool:
